@@ -1,8 +1,8 @@
 //! Node networking: network namespaces, links, addresses, routes and CNI configuration. Kubernetes uses
 //! `vishvananda/netlink` and `netns` for the same purpose.
 //!
-//! All operations use netlink and system calls rather than running `ip`, so there is nothing to install and
-//! every failure has an errno.
+//! All operations but those of [`nft`] use netlink and system calls rather than running `ip`, so there is
+//! nothing to install and every failure has an errno.
 //!
 //! # Invariants
 //! - A thread that enters a namespace to run a closure exits with that closure, so no shared thread is ever
@@ -18,6 +18,7 @@ pub mod arp;
 pub mod cni;
 pub mod links;
 pub mod namespace;
+pub mod nft;
 pub mod overlay;
 pub mod subnet;
 pub mod sysctl;

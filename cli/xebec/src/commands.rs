@@ -1,4 +1,5 @@
-//! The command line: one module per subcommand, named after it, with its flags and its output.
+//! The command line: one module per subcommand, named after it, with its flags and its output. The servers
+//! (`master`, `worker`, `store`) and the client commands (`ctl`) declare their flags in their own crates.
 
 mod bench;
 mod certs;
@@ -11,7 +12,6 @@ mod examples;
 mod export;
 mod import;
 mod jepsen;
-mod master;
 mod member;
 mod recover;
 mod secrets_encrypt;
@@ -21,14 +21,12 @@ mod status;
 mod store;
 mod token;
 mod up;
-mod worker;
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
-
-use crate::process::current_thread_runtime;
+use cluster::process::current_thread_runtime;
 
 /// A Kubernetes control plane in one binary, with its own replicated store.
 #[derive(Parser, Debug)]

@@ -1,14 +1,7 @@
-//! Flag groups and value parsers that several subcommands share.
+//! Flag groups that several subcommands share.
 
-pub(crate) mod backup;
+pub(crate) mod backup_source;
 pub(crate) mod cluster;
-pub(crate) mod components;
-pub(crate) mod duration;
-pub(crate) mod identity;
-pub(crate) mod networking;
-pub(crate) mod node;
-pub(crate) mod node_monitor;
 pub(crate) mod store_endpoint;
-pub(crate) mod timeouts;
 
 pub(crate) use ctl::point_in_time;

@@ -1,51 +1,26 @@
-//! The `xebec` binary: parses the command line and wires the other crates together.
+//! The `xebec` binary: flags, commands and output.
 //!
 //! # Layout
-//! - [`commands`]: flags and output, one module per subcommand. [`flags`] and [`output`] hold what several
-//!   commands share.
-//!   The commands that only need a kubeconfig, such as `get` and `undo`, are in the `ctl` crate.
+//! - [`commands`]: one module per subcommand. [`flags`] and [`output`] hold what several commands share.
 //! - [`settings`]: flags from the environment and the configuration file.
-//! - [`bootstrap`]: cluster configuration on disk, and how masters and workers join, rejoin or are restored.
-//! - [`backup`]: the keys in a backup, and where backups are kept.
-//! - [`networking`]: the ports, CIDRs and DNS domain of a cluster.
-//! - [`pki`]: CAs, certificates, kubeconfigs and join tokens.
-//! - [`master`]: the components of a master process.
-//! - [`worker`]: node IP detection and master discovery for a worker process.
-//! - [`supervisor`]: the processes and host network of `xebec up`.
-//! - [`clients`]: HTTP clients for the API server and the store.
 //!
 //! # Invariants
-//! - Configuration is read and validated once, here. The other crates receive plain values.
-//! - `xebec up` runs masters and workers as child processes of this binary, so an operator can do the same by
-//!   hand with `xebec master` and `xebec worker`.
+//! - The work is done by the other crates in `cli/`. This one is compiled last and alone, so it must stay small.
 //! - The store is used only through the `store` crate.
-//! - This crate contains no store, API server or agent logic.
 
-mod backup;
-mod bootstrap;
-mod clients;
 mod commands;
-mod components;
-mod files;
 mod flags;
-mod master;
-mod networking;
 mod output;
-mod pki;
-mod process;
 mod settings;
-mod supervisor;
-mod systemd;
-mod worker;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
 use clap::FromArgMatches;
+use cluster::process::raise_open_file_limit;
 use tracing_subscriber::EnvFilter;
 
 use crate::commands::{Cli, Command};
-use crate::process::raise_open_file_limit;
 
 // The store's maps and the watch buffers make many small allocations, and mimalloc returns freed pages to the
 // OS sooner than glibc does.

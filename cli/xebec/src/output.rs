@@ -4,5 +4,4 @@ pub(crate) mod exit_code;
 pub(crate) mod fault_report;
 pub(crate) mod format;
 pub(crate) mod migration_report;
-pub(crate) mod progress;
 pub(crate) mod table;

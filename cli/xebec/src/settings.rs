@@ -12,9 +12,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::{Arg, ArgMatches, Command};
+use cluster::bootstrap::local_cluster::{self, ClusterDir};
 use serde_json::Value;
-
-use crate::bootstrap::local_cluster::{self, ClusterDir};
 
 const DEFAULT_FILE: &str = "/etc/xebec/config.yaml";
 const FILE_VARIABLE: &str = "XEBEC_CONFIG_FILE";

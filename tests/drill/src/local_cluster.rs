@@ -2,17 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use client::{ClientTls, Trust};
 use http::Uri;
-use network::Namespace;
 use network::namespace::DEFAULT_DIR;
+use network::{Namespace, nft};
 use nix::unistd::Pid;
 use serde_json::Value;
 
@@ -74,7 +72,7 @@ impl LocalCluster {
             nodes,
             masters: all("masters").count(),
             virtual_ip: format!("10.89.{}.100", plan["number"]),
-            table: format!("{bridge}-drill"),
+            table: nft::partition_table(&bridge),
         })
     }
 
@@ -155,30 +153,13 @@ impl LocalCluster {
                 }
             }
             match namespace {
-                Some(name) => Namespace::open(&Path::new(DEFAULT_DIR).join(name))?.run(|| nft(&rules))?,
-                None => nft(&rules),
+                Some(name) => {
+                    Namespace::open(&Path::new(DEFAULT_DIR).join(name))?.run(|| nft::apply(&rules))?
+                }
+                None => nft::apply(&rules),
             }
             .context("failed to update the partition rules")?;
         }
         Ok(())
     }
-
-    /// Removes the rules in the host's network namespace, which outlive the cluster's own namespaces.
-    pub fn heal_host(&self) -> Result<()> {
-        nft(&format!("add table inet {0}\ndelete table inet {0}\n", self.table))
-    }
-}
-
-pub(crate) fn nft(rules: &str) -> Result<()> {
-    let mut child = Command::new("nft")
-        .args(["-f", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .context("failed to start nft: install the nftables package")?;
-    child.stdin.take().context("invariant: stdin is piped")?.write_all(rules.as_bytes())?;
-    let output = child.wait_with_output()?;
-    ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
 }

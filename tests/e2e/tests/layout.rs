@@ -1,6 +1,7 @@
 //! Enforces the crate dependency rules described in `docs/ARCHITECTURE.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -26,6 +27,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["store-api", "store-env", "store-mvcc", "store-sled", "store-backup", "store-etcd", "store-raft"],
     ),
     ("resources", &[]),
+    ("endpoints", &[]),
     ("apimachinery", &["resources"]),
     ("cron", &[]),
     ("cel", &["resources", "apimachinery"]),
@@ -47,6 +49,34 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("proxy", &["client", "network"]),
     // Checks and merges manifests with the schemas of the built-in kinds.
     ("ctl", &["apimachinery", "kinds", "client"]),
+    // Links neither the API server nor an agent, so that it compiles in parallel with them.
+    (
+        "cluster",
+        &["store", "apimachinery", "auth", "admission", "registry", "client", "network", "ctl", "endpoints"],
+    ),
+    (
+        "master",
+        &[
+            "cluster",
+            "store",
+            "endpoints",
+            "apimachinery",
+            "kinds",
+            "auth",
+            "identity",
+            "admission",
+            "registry",
+            "apiserver",
+            "client",
+            "scheduler",
+            "controllers",
+            "network",
+            "proxy",
+        ],
+    ),
+    ("worker", &["cluster", "store", "auth", "client", "kubelet", "network", "proxy"]),
+    ("etcdmain", &["cluster", "store"]),
+    ("local", &["cluster", "store", "registry", "kubelet", "network", "proxy"]),
     ("checker", &[]),
     ("sim", &["store-api", "store-probes", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
     (
@@ -64,7 +94,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "apiserver",
         ],
     ),
-    ("drill", &["client", "network", "checker"]),
+    ("drill", &["endpoints", "client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
     // Also measures replicas directly, without the gRPC layer.
     ("bench", &["client", "store-api", "store-env", "store-raft"]),
@@ -94,8 +124,14 @@ fn crate_dependencies_follow_the_architecture() -> Result<()> {
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
     let mut names: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut test_tools = BTreeSet::new();
+    let root = Path::new(metadata["workspace_root"].as_str().unwrap_or_default());
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let own = package["name"].as_str().unwrap_or_default();
+        let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
+        if manifest.starts_with(root.join("tests")) || manifest.starts_with(root.join("bench")) {
+            test_tools.insert(own.to_owned());
+        }
         let dependencies = package["dependencies"].as_array().into_iter().flatten();
         let normal = dependencies.filter(|dependency| dependency["kind"].is_null());
         let named = normal.filter_map(|dependency| dependency["name"].as_str()).map(str::to_owned);
@@ -112,6 +148,18 @@ fn crate_dependencies_follow_the_architecture() -> Result<()> {
             if !allowed.contains(&other.as_str()) && !FOUNDATIONS.contains(&other.as_str()) {
                 wrong.push(format!("{crate_name} must not depend on {other}"));
             }
+        }
+    }
+    // Only the binary links the test tools, as its subcommands. No entry in ALLOWED can override this.
+    ensure!(test_tools.contains("drill") && test_tools.contains("bench"), "test tools: {test_tools:?}");
+    for (crate_name, named) in &names {
+        if crate_name == "xebec" || test_tools.contains(crate_name) {
+            continue;
+        }
+        for tool in named.intersection(&test_tools) {
+            wrong.push(format!(
+                "{crate_name} runs in clusters, so it must not depend on the test tool {tool}"
+            ));
         }
     }
     for internal in names["xebec"].iter().filter(|name| name.starts_with("store-")) {

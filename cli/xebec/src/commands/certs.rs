@@ -8,16 +8,16 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use cluster::bootstrap::host_certificates::{CertificateStatus, HostCertificates};
+use cluster::clients::certificates::{Request, call};
+use cluster::pki::ca_rotation::Rotation;
+use cluster::pki::x509;
 use serde_json::json;
 use time::OffsetDateTime;
 
-use crate::bootstrap::host_certificates::{CertificateStatus, HostCertificates};
-use crate::clients::certificates::{Request, call};
 use crate::flags::cluster::ClusterArgs;
 use crate::output::format::OutputArgs;
 use crate::output::table;
-use crate::pki::ca_rotation::Rotation;
-use crate::pki::x509;
 
 /// Check or replace the certificates and the CAs.
 #[derive(Subcommand, Debug)]

@@ -5,8 +5,6 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::master::agents::child;
-
 /// Run the scheduler and the controllers for the master that starts this command.
 #[derive(Args, Debug)]
 pub(crate) struct Controllers {
@@ -16,5 +14,5 @@ pub(crate) struct Controllers {
 
 /// Runs `xebec controllers`.
 pub(crate) fn run(command: &Controllers) -> Result<()> {
-    child::run().with_context(|| format!("controller process of {}", command.dir.display()))
+    master::run_controllers().with_context(|| format!("controller process of {}", command.dir.display()))
 }

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use cluster::bootstrap::local_cluster::{self, ClusterDir};
+use cluster::process::current_thread_runtime;
+use local::cleanup::{self, stop_supervisor};
 use serde_json::json;
 
-use crate::bootstrap::local_cluster::{self, ClusterDir};
 use crate::output::format::OutputArgs;
-use crate::process::current_thread_runtime;
-use crate::supervisor::cleanup::{self, stop_supervisor};
 
 /// Stop a local cluster. Its data is kept, and `xebec up` resumes it.
 #[derive(Args, Clone, Debug)]

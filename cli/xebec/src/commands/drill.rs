@@ -11,14 +11,14 @@ use ::drill::nemesis::{Nemesis, separate};
 use ::drill::{Drill, Options, Printer, Verdict};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use cluster::bootstrap::local_cluster::DEFAULT_DIR;
+use cluster::flags::duration::duration;
+use cluster::process::current_thread_runtime;
 use ctl::KubeconfigArgs;
 use nix::unistd::Uid;
 
-use crate::bootstrap::local_cluster::DEFAULT_DIR;
-use crate::flags::duration::duration;
 use crate::output::fault_report::ReportArgs;
 use crate::output::{exit_code, table};
-use crate::process::current_thread_runtime;
 
 /// Run fault-injection drills against real masters (requires root).
 ///

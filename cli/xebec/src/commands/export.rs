@@ -4,18 +4,18 @@ use std::io::{self, Write};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use cluster::backup::backup_file::BackupFile;
+use cluster::backup::cluster_keys::{ClusterKeys, pki_of};
+use cluster::backup::location::Location;
+use cluster::flags::backup::RecoveryKeyArgs;
+use cluster::pki::encryption_keys;
 use registry::migration::{self, Layout};
 use store::KeyValue;
 use store::backup::{Format, REVISION_BUMP};
 
-use crate::backup::backup_file::BackupFile;
-use crate::backup::cluster_keys::{ClusterKeys, pki_of};
-use crate::backup::location::Location;
-use crate::backup::source::Source;
-use crate::flags::backup::RecoveryKeyArgs;
+use crate::flags::backup_source::Source;
 use crate::output::format::OutputArgs;
 use crate::output::migration_report;
-use crate::pki::encryption_keys;
 
 /// Write a cluster as an etcd snapshot that kube-apiserver serves. Secrets are decrypted.
 ///

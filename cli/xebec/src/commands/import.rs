@@ -9,6 +9,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
+use cluster::backup::backup_file::BackupFile;
+use cluster::backup::cluster_keys::{is_cluster_dir, pki_of};
+use cluster::backup::location::Location;
+use cluster::backup::recovery_key::RecoveryKey;
+use cluster::backup::restore::{NewClusterDir, install};
+use cluster::bootstrap::multi_host::{self, NewCluster, SetupOptions};
+use cluster::bootstrap::preflight;
+use cluster::flags::networking::NetworkingArgs;
+use cluster::networking::Networking;
+use cluster::pki::encryption_keys;
+use cluster::{files, process};
 use registry::SystemEnvironment;
 use registry::migration::{self, Layout};
 use serde_json::json;
@@ -16,20 +27,9 @@ use store::KeyValue;
 use time::OffsetDateTime;
 
 use self::encryption_config::EncryptionConfig;
-use crate::backup::backup_file::BackupFile;
-use crate::backup::cluster_keys::{is_cluster_dir, pki_of};
-use crate::backup::location::Location;
-use crate::backup::recovery_key::RecoveryKey;
-use crate::backup::restore::{NewClusterDir, install};
-use crate::bootstrap::multi_host::{self, NewCluster, SetupOptions};
-use crate::bootstrap::preflight;
-use crate::flags::networking::NetworkingArgs;
-use crate::networking::Networking;
 use crate::output::format::OutputArgs;
 use crate::output::migration_report;
-use crate::pki::encryption_keys;
 use crate::settings::DEFAULT_DIR;
-use crate::{files, process};
 
 /// Turn an etcd snapshot of a kubeadm or k3s cluster into a cluster with the same objects and UIDs.
 ///

@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Error, Result, ensure};
 use checker::Verdict;
 use clap::Args;
+use cluster::flags::duration::duration;
 use drill::jepsen::{Options, System, Workload};
 use drill::nemesis::Nemesis;
 use nix::unistd::Uid;
 
-use crate::flags::duration::duration;
 use crate::output::exit_code::exit_code;
 use crate::output::fault_report::ReportArgs;
 

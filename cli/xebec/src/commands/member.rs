@@ -1,7 +1,7 @@
 //! `xebec member`: lists and removes standalone masters.
 //!
 //! There is no `add` subcommand, because a master joins when it starts; see
-//! [`crate::bootstrap::wiped_master_rejoin`]. On a master, these commands use the peer protocol and authenticate with
+//! [`cluster::bootstrap::wiped_master_rejoin`]. On a master, these commands use the peer protocol and authenticate with
 //! the peer CA key from the shared directory. With a kubeconfig, they go through the API server.
 
 use std::net::Ipv4Addr;
@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use cluster::bootstrap::multi_host::{SharedConfig, shared_dir};
+use cluster::clients::admin::Admin;
+use cluster::pki::peer_tls;
+use cluster::process::current_thread_runtime;
 use futures::future::join_all;
+use master::member_endpoint::REMOVE_MEMBER_PATH;
 use serde_json::{Value, json};
 use store::ANONYMOUS;
 use store::remote::RemoteCluster;
 
-use crate::bootstrap::multi_host::{SharedConfig, shared_dir};
-use crate::clients::admin::Admin;
 use crate::flags::cluster::ClusterArgs;
-use crate::master::member_endpoint::REMOVE_MEMBER_PATH;
 use crate::output::format::OutputArgs;
 use crate::output::table;
-use crate::pki::peer_tls;
-use crate::process::current_thread_runtime;
 
 /// The time after which a master that has not responded is shown as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{ArgGroup, Args};
+use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
+use cluster::bootstrap::master_config::MasterConfig;
+use cluster::bootstrap::multi_host;
+use cluster::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
+use cluster::files;
 use serde_json::json;
 use store::Member;
 use store::backup::{REVISION_BUMP, RestoredState};
 use store::recovery::{self, Inspection, Plan, Survivor};
 
-use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
-use crate::bootstrap::master_config::MasterConfig;
-use crate::bootstrap::multi_host;
-use crate::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
-use crate::files;
 use crate::output::format::{OutputArgs, Structured};
 
 /// Recover a cluster that has permanently lost quorum.

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
+use cluster::clients::admin::Admin;
+use cluster::clients::secrets_encrypt::{Report, Request, call};
+use cluster::pki::encryption_keys;
 use futures::future::join_all;
 use registry::encryption::{DataKeyId, Policy, RootKeyId};
 use serde_json::json;
 
-use crate::clients::admin::Admin;
-use crate::clients::secrets_encrypt::{Report, Request, call};
 use crate::flags::cluster::ClusterArgs;
 use crate::output::format::OutputArgs;
-use crate::pki::encryption_keys;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time without progress after which the command stops waiting for re-encryption.

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
+use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
+use cluster::bootstrap::worker_join::is_ready;
+use cluster::clients::admin::{Admin, Masters};
+use cluster::clients::backups::BACKUP_STATUS_PATH;
+use cluster::files;
+use cluster::process::current_thread_runtime;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
+use local::host_network;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
-use crate::bootstrap::worker_join::is_ready;
-use crate::clients::admin::{Admin, Masters};
-use crate::clients::backups::BACKUP_STATUS_PATH;
-use crate::files;
 use crate::flags::cluster::ClusterArgs;
 use crate::output::table;
-use crate::process::current_thread_runtime;
-use crate::supervisor::host_network;
 
 /// The time allowed for all queries together. A host that is powered off never responds.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -290,9 +290,10 @@ fn mean_sync(member: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use cluster::bootstrap::multi_host::{self, NewCluster, SetupOptions};
+    use cluster::networking::Networking;
+
     use super::*;
-    use crate::bootstrap::multi_host::{self, NewCluster, SetupOptions};
-    use crate::networking::Networking;
 
     /// A listener that never accepts looks like a host that is powered off: nothing ever comes back.
     #[tokio::test(start_paused = true)]
@@ -300,7 +301,7 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let new_cluster = Some(NewCluster {
             masters: vec!["a=10.0.0.1".parse().expect("NAME=ADDRESS")],
-            networking: Networking::for_tests(),
+            networking: Networking::default(),
         });
         let options =
             SetupOptions { name: "a".to_owned(), dir: dir.path().to_owned(), address: None, new_cluster };

@@ -1,19 +1,17 @@
 //! `xebec store`: runs a standalone store member, or queries one through its JSON gateway.
 
-mod etcd_flags;
 mod get;
 mod history;
 mod profile;
-pub(crate) mod serve;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use cluster::process::current_thread_runtime;
+use etcdmain::StoreArgs;
 
 use self::get::Get;
 use self::history::KeyHistory;
 use self::profile::Profile;
-use self::serve::StoreArgs;
-use crate::process::current_thread_runtime;
 
 /// Run a standalone etcd-compatible store member, or query a running one.
 #[derive(Args, Clone, Debug)]
@@ -35,7 +33,7 @@ enum StoreCommand {
 /// Runs `xebec store` or one of its subcommands.
 pub(crate) fn run(entry: &StoreCommandArgs) -> Result<()> {
     match &entry.command {
-        None => serve::run(&entry.serve),
+        None => etcdmain::run(&entry.serve),
         Some(StoreCommand::Get(options)) => current_thread_runtime()?.block_on(get::run(options)),
         Some(StoreCommand::History(options)) => current_thread_runtime()?.block_on(history::run(options)),
         Some(StoreCommand::Profile(options)) => current_thread_runtime()?.block_on(profile::run(options)),

@@ -5,20 +5,20 @@ use auth::JoinToken;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
+use cluster::bootstrap::master_join::{MASTER_TOKENS_PATH, TokenInfo, TokenRequest};
+use cluster::clients::admin::{Admin, Masters};
+use cluster::clients::certificates::{Bundle, CERTIFICATES_PATH};
+use cluster::files;
+use cluster::pki::join_token::generate;
+use cluster::process::current_thread_runtime;
 use http::{Method, StatusCode};
 use jiff::{SignedDuration, Timestamp};
+use master::master_tokens;
 use serde_json::{Value, json};
 
-use crate::bootstrap::master_join::{MASTER_TOKENS_PATH, TokenInfo, TokenRequest};
-use crate::clients::admin::{Admin, Masters};
-use crate::clients::certificates::{Bundle, CERTIFICATES_PATH};
-use crate::files;
 use crate::flags::cluster::ClusterArgs;
-use crate::master::master_tokens;
 use crate::output::format::OutputArgs;
 use crate::output::table;
-use crate::pki::join_token::generate;
-use crate::process::current_thread_runtime;
 
 const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
 const WORKER_TTL: SignedDuration = SignedDuration::from_hours(24);

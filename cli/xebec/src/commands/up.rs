@@ -9,22 +9,23 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use cluster::backup::recovery_key::{self, Recipient, RecoveryKey};
+use cluster::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
+use cluster::child_process::Process;
+use cluster::files;
+use cluster::flags::components::ComponentArgs;
+use cluster::flags::networking::NetworkingArgs;
+use cluster::flags::node_monitor::NodeMonitorArgs;
+use cluster::process::current_thread_runtime;
+use local::cleanup;
+use local::host_network::{free_number, wait_for_claim};
+use local::lifecycle::{lock, run_cluster};
+use local::progress::Progress;
 use nix::unistd::Uid;
 use serde_json::{Value, json};
 
-use crate::backup::recovery_key::{self, Recipient, RecoveryKey};
-use crate::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
-use crate::flags::components::ComponentArgs;
-use crate::flags::networking::NetworkingArgs;
-use crate::flags::node_monitor::NodeMonitorArgs;
 use crate::output::format::{OutputArgs, Structured};
-use crate::output::progress::Progress;
-use crate::process::current_thread_runtime;
-use crate::supervisor::child_process::Process;
-use crate::supervisor::cleanup;
-use crate::supervisor::host_network::{free_number, wait_for_claim};
-use crate::supervisor::lifecycle::{lock, run_cluster};
-use crate::{files, settings};
+use crate::settings;
 
 /// The smallest number of masters that tolerates one failure.
 const DEFAULT_MASTERS: u8 = 3;

@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use cluster::bootstrap::local_cluster::{self, ClusterDir};
+use cluster::clients::admin::Masters;
 use ctl::KubeconfigArgs;
-
-use crate::bootstrap::local_cluster::{self, ClusterDir};
-use crate::clients::admin::Masters;
 
 #[derive(Args, Clone, Debug)]
 struct Flags {

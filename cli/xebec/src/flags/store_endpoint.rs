@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::clients::store_gateway::Credentials;
+use cluster::clients::store_gateway::Credentials;
 
 /// Flags that select a store and the credentials for it.
 #[derive(Args, Clone, Debug)]

@@ -4,14 +4,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use cluster::clients::admin::{Admin, Masters};
+use cluster::clients::certificates::{PROBES_MAX, Report, Request, call};
+use cluster::pki::ca_rotation::{self, Phase};
+use cluster::pki::x509::{self, CertKeyPair};
 use http::Method;
 use serde_json::Value;
 use time::OffsetDateTime;
-
-use crate::clients::admin::{Admin, Masters};
-use crate::clients::certificates::{PROBES_MAX, Report, Request, call};
-use crate::pki::ca_rotation::{self, Phase};
-use crate::pki::x509::{self, CertKeyPair};
 
 /// The time that nodes are given to renew their certificates.
 const NODES_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,13 +10,12 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use cluster::files;
 use poly1305::Poly1305;
 use poly1305::universal_hash::KeyInit;
 use salsa20::XSalsa20;
 use salsa20::cipher::{KeyIvInit, StreamCipher};
 use serde_json::Value;
-
-use crate::files;
 
 const PREFIX: &str = "k8s:enc:";
 /// Returns the plaintext, given the secret, the storage key and the ciphertext.

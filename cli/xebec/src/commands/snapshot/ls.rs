@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use clap::Args;
+use cluster::backup::backup_file::BackupFile;
+use cluster::backup::location::Location;
 use serde_json::json;
 
-use crate::backup::backup_file::BackupFile;
-use crate::backup::location::Location;
 use crate::output::format::OutputArgs;
 use crate::settings::default_dir;
 

@@ -2,10 +2,10 @@
 
 use anyhow::{Context, Result};
 use clap::Args;
+use cluster::backup::recovery_key::RecoveryKey;
+use cluster::clients::backups;
 
-use crate::backup::recovery_key::RecoveryKey;
-use crate::backup::source::Source;
-use crate::clients::backups;
+use crate::flags::backup_source::Source;
 use crate::output::format::OutputArgs;
 
 /// Replace the recovery key of a running cluster. Earlier backups still need the old key.

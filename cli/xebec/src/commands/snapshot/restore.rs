@@ -5,6 +5,17 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::GroupResource;
 use clap::Args;
+use cluster::backup::backup_file::BackupFile;
+use cluster::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
+use cluster::backup::location::Location;
+use cluster::backup::restore::{NewClusterDir, install};
+use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
+use cluster::bootstrap::local_provisioning;
+use cluster::files;
+use cluster::flags::backup::RecoveryKeyArgs;
+use cluster::pki::encryption_keys;
+use etcdmain::StoreArgs;
+use master::master_tokens;
 use registry::keys;
 use registry::migration::Layout;
 use serde_json::json;
@@ -12,19 +23,8 @@ use store::Revision;
 use store::backup::{self, Backup, REVISION_BUMP, State};
 use time::OffsetDateTime;
 
-use crate::backup::backup_file::BackupFile;
-use crate::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
-use crate::backup::location::Location;
-use crate::backup::restore::{NewClusterDir, install};
-use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
-use crate::bootstrap::local_provisioning;
-use crate::commands::store::serve::StoreArgs;
-use crate::files;
-use crate::flags::backup::RecoveryKeyArgs;
 use crate::flags::point_in_time::{self, PointInTime};
-use crate::master::master_tokens;
 use crate::output::format::OutputArgs;
-use crate::pki::encryption_keys;
 use crate::settings::default_dir;
 
 /// Create a new cluster from a backup.

@@ -5,14 +5,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
+use cluster::backup::backup_file::BackupFile;
+use cluster::backup::location::Location;
+use cluster::backup::series::Series;
+use cluster::backup::source;
+use cluster::clients::store_gateway;
 use registry::migration::Layout;
 use store::backup::{self, State};
 
-use crate::backup::backup_file::BackupFile;
-use crate::backup::location::Location;
-use crate::backup::series::Series;
-use crate::backup::source::{self, Source};
-use crate::clients::store_gateway;
+use crate::flags::backup_source::Source;
 use crate::flags::store_endpoint::CredentialArgs;
 use crate::output::format::OutputArgs;
 

@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use clap::Args;
+use cluster::backup::backup_file::BackupFile;
+use cluster::backup::location::Location;
 
-use crate::backup::backup_file::BackupFile;
-use crate::backup::location::Location;
 use crate::output::format::{OutputArgs, Structured};
 
 /// Verify a backup and show its revision, size and checksum.

@@ -6,10 +6,10 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use cluster::clients::store_gateway::{GatewayClient, number};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::clients::store_gateway::{GatewayClient, number};
 use crate::flags::point_in_time;
 use crate::flags::store_endpoint::EndpointArgs;
 use crate::output::format::{self, Output};

@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use clap::Args;
+use cluster::clients::store_gateway::{GatewayClient, number};
 use serde_json::{Value, json};
 use store::WrittenAt;
 
-use crate::clients::store_gateway::{GatewayClient, number};
 use crate::flags::store_endpoint::EndpointArgs;
 use crate::output::format::{self, Output};
 

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use cluster::clients::store_gateway::{GatewayClient, number};
+use cluster::flags::duration;
 use serde_json::json;
 
-use crate::clients::store_gateway::{GatewayClient, number};
-use crate::flags::duration;
 use crate::flags::store_endpoint::EndpointArgs;
 use crate::output::{format, table};
 

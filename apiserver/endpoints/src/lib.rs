@@ -1,0 +1,9 @@
+//! The paths, requests and responses of Xebec's own endpoints below `/xebec/v1`, shared by the masters that serve
+//! them and by their clients. The Kubernetes counterpart is `k8s.io/api`.
+//!
+//! The endpoints whose messages carry a cluster's PKI or configuration are defined next to those, in `cluster`.
+//!
+//! # Invariants
+//! - The JSON form is stable. A new field has a default, so that masters and clients of adjacent releases interoperate.
+
+pub mod drill;

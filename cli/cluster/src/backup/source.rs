@@ -1,0 +1,119 @@
+//! Takes a backup of a cluster for a command: through the API server, or from data directories on this host.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use ctl::{Api, KubeconfigArgs};
+use store::backup::State;
+
+use crate::backup::backup_file::BackupFile;
+use crate::backup::cluster_keys::{ClusterKeys, pki_of};
+use crate::backup::recovery_key::{Recipient, STORE_KEY};
+use crate::bootstrap::local_cluster::ClusterDir;
+use crate::bootstrap::master_config::MasterConfig;
+use crate::bootstrap::multi_host;
+use crate::clients::admin::Masters;
+use crate::clients::backups;
+use crate::files;
+
+/// The time allowed for a running master to write a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_millis(200);
+
+/// Returns an administrator's client for the cluster in `dir`, or for one of its masters.
+pub fn api_of(dir: &Path, master: Option<&str>) -> Result<Api> {
+    KubeconfigArgs::new(Some(ClusterDir::new(dir)?.admin_kubeconfig()), master.map(str::to_owned)).client()
+}
+
+/// Returns the name and data directory of each master that has its data in `dir`.
+pub(crate) fn data_dirs(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let cluster_dir = ClusterDir::new(dir)?;
+    if cluster_dir.cluster().exists() {
+        let names = Masters::load(dir)?.urls.into_iter().map(|(name, _)| name);
+        return Ok(names.map(|name| (name.clone(), cluster_dir.master(&name).join("data"))).collect());
+    }
+    let data_dir = multi_host::data_dir(cluster_dir.path());
+    let name = files::read_to_string(&data_dir.with_file_name("name")).ok();
+    Ok(name.map(|name| (name, data_dir)).into_iter().collect())
+}
+
+/// Backs up the cluster in `dir`, whether or not its masters run.
+pub async fn from_cluster_dir(dir: &Path) -> Result<BackupFile> {
+    let masters = Masters::load(dir)?;
+    let mut newest: Option<State> = None;
+    let mut readable = 0;
+    for (name, data_dir) in data_dirs(dir)? {
+        match State::from_data_dir(&data_dir).await {
+            Ok(state) => {
+                readable += 1;
+                if newest.as_ref().is_none_or(|newest| state.is_ahead_of(newest)) {
+                    newest = Some(state);
+                }
+            }
+            Err(store::Error::DataDirInUse(_)) => {
+                let api = api_of(dir, Some(&name))?;
+                match backups::download(&api).await {
+                    Ok(bytes) => return BackupFile::parse(bytes, true),
+                    Err(error) => tracing::warn!(
+                        master = name,
+                        error = format!("{error:#}"),
+                        "download failed; reading the master's own state, which may lack the latest writes"
+                    ),
+                }
+                return encode(&read_running(&api, &data_dir).await?, Some(&pki_of(dir)?)).await;
+            }
+            Err(error) => {
+                let error = format!("{:#}", anyhow::Error::new(error));
+                tracing::warn!(master = name, error, "failed to read data directory");
+            }
+        }
+    }
+    let state = newest.filter(|_| readable > masters.urls.len() / 2).context(
+        "the data of a majority of masters cannot be read, so acknowledged writes may be missing; use --kubeconfig \
+         if other masters are running, or --data-dir to back up a single master",
+    )?;
+    encode(&state, Some(&pki_of(dir)?)).await
+}
+
+/// Reads the state of a running master from its data directory. This needs no quorum, and works with every release.
+async fn read_running(api: &Api, data_dir: &Path) -> Result<State> {
+    let index = backups::request_snapshot(api).await?;
+    let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
+    loop {
+        let state = State::from_latest_snapshot(data_dir, index);
+        if let Some(state) =
+            state.with_context(|| format!("failed to read a snapshot in {}", data_dir.display()))?
+        {
+            return Ok(state);
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "no snapshot appeared in {} within {SNAPSHOT_TIMEOUT:?}",
+            data_dir.display()
+        );
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Backs up a stopped member, with the keys of the master that it belongs to, if any.
+pub async fn from_data_dir(data_dir: &Path) -> Result<BackupFile> {
+    let (state, data_dir) = (State::from_data_dir(data_dir).await?, std::path::absolute(data_dir)?);
+    let local = || Some(files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).ok()?.pki);
+    let pki = multi_host::dir_of(&data_dir).map(multi_host::shared_dir).or_else(local);
+    encode(&state, pki.as_deref()).await
+}
+
+async fn encode(state: &State, pki: Option<&Path>) -> Result<BackupFile> {
+    let mut sealed = Vec::new();
+    if let Some(pki) = pki {
+        let latest = state.latest();
+        let stored = latest.key_values().iter().find(|kv| kv.key == STORE_KEY);
+        if let Some(recipient) = Recipient::current(stored.map(|kv| &kv.value[..]), pki)? {
+            sealed = ClusterKeys::read(pki)?.seal(recipient)?;
+        }
+    }
+    let backup = BackupFile::parse(state.encode_with_attachment(&sealed).await?, true)?;
+    ensure!(backup.content.revision() == state.revision(), "backup verification failed: revision mismatch");
+    Ok(backup)
+}

@@ -1,0 +1,68 @@
+//! The addresses that all masters of a cluster share: the virtual IP, a load balancer, and further names in the
+//! serving certificates. The upstream counterparts are kubeadm's `controlPlaneEndpoint` and `certSANs`.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use anyhow::Result;
+use http::uri::Authority;
+use serde::{Deserialize, Serialize};
+
+use crate::components::Components;
+use crate::files;
+use crate::networking::API_PORT;
+
+const FILE: &str = "endpoint.json";
+/// The kubeconfig context of the shared address. It is not a valid name for a master.
+const CONTEXT: &str = "admin@xebec";
+
+/// The contents of `cluster/endpoint.json`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Endpoint {
+    /// The virtual IP, which the leader lease holder has.
+    pub vip: Option<Ipv4Addr>,
+    /// The `HOST[:PORT]` of an external load balancer.
+    pub control_plane_endpoint: Option<String>,
+    /// Further DNS names and IP addresses for the serving certificates.
+    pub tls_sans: Vec<String>,
+    /// Kept in this file because they are saved and inherited in the same way.
+    pub components: Components,
+}
+
+impl Endpoint {
+    /// Reads the file from the shared directory. A cluster without a shared address has none.
+    pub fn read(shared: &Path) -> Result<Endpoint> {
+        let path = shared.join(FILE);
+        if path.exists() { files::read_json(&path) } else { Ok(Endpoint::default()) }
+    }
+
+    /// Saves the settings in the masters' shared directory.
+    pub fn write(&self, shared: &Path) -> Result<()> {
+        files::write_json(&shared.join(FILE), self)
+    }
+
+    fn load_balancer(&self) -> Option<Authority> {
+        self.control_plane_endpoint.as_ref()?.parse().ok()
+    }
+
+    /// Returns the DNS names and IP addresses that every serving certificate must have.
+    pub fn names(&self) -> Vec<String> {
+        let load_balancer = self.load_balancer().map(|it| it.host().trim_matches(['[', ']']).to_owned());
+        self.tls_sans
+            .iter()
+            .cloned()
+            .chain(self.vip.map(|vip| vip.to_string()))
+            .chain(load_balancer)
+            .collect()
+    }
+
+    /// Returns the name and URL of the kubeconfig context that outlives any one master, if there is one.
+    pub fn context(&self) -> Option<(String, String)> {
+        let url = match self.load_balancer() {
+            Some(it) => format!("https://{}:{}", it.host(), it.port_u16().unwrap_or(API_PORT)),
+            None => format!("https://{}:{API_PORT}", self.vip?),
+        };
+        Some((CONTEXT.to_owned(), url))
+    }
+}

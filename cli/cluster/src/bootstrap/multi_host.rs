@@ -1,0 +1,579 @@
+//! Multi-host setup: the first master generates the shared configuration, and the others receive it when they
+//! join with a token or from the operator. The upstream counterparts are `kubeadm init` and `kubeadm join --control-plane`.
+//!
+//! Under `--dir`, `cluster/` holds the files that are identical on all masters: the list of masters, the
+//! CIDRs, the CAs and the ServiceAccount signing key. `master/` holds this master's certificates and data.
+//!
+//! `cluster/` contains the CA keys, so read access to it gives full control of the cluster: protect it like a
+//! root password. Any master with a copy can join, whether or not it was an initial member.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use apimachinery::names;
+use serde::{Deserialize, Serialize};
+use store::{ANONYMOUS, Member, MemberId, MemberKind, StoreHandle};
+use time::OffsetDateTime;
+
+use crate::backup::recovery_key::{self, RecoveryKey};
+use crate::bootstrap::endpoint::Endpoint;
+use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
+use crate::files;
+use crate::networking::{API_PORT, Networking, PEER_PORT, resolve};
+use crate::pki::ca_rotation;
+use crate::pki::cluster_cas::{
+    ADMIN_RENEWAL_INTERVAL, ClusterCas, MasterNames, issue_master_certificates, renew_admin,
+    write_admin_kubeconfig,
+};
+
+/// The interval at which the saved list of masters is compared with the Raft membership.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The settings of a standalone master, which is one that `xebec up` does not manage.
+#[derive(Clone, Debug)]
+pub struct SetupOptions {
+    /// The master's name.
+    pub name: String,
+    /// The directory for its configuration and data.
+    pub dir: PathBuf,
+    /// The master's address, if it is being added to an existing cluster.
+    pub address: Option<Ipv4Addr>,
+    /// The cluster to create, on the first master only.
+    pub new_cluster: Option<NewCluster>,
+}
+
+/// The initial masters and the networking of a new cluster.
+#[derive(Clone, Debug)]
+pub struct NewCluster {
+    /// The initial masters.
+    pub masters: Vec<NamedAddress>,
+    /// The cluster's CIDRs and DNS domain.
+    pub networking: Networking,
+}
+
+/// A `NAME=ADDRESS` entry of `--masters`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NamedAddress {
+    /// The master's name.
+    pub name: String,
+    /// The address at which the other masters reach it.
+    pub address: Ipv4Addr,
+}
+
+impl FromStr for NamedAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<NamedAddress, String> {
+        let (name, address) = text.split_once('=').ok_or("expected NAME=ADDRESS, e.g. master-1=10.0.0.1")?;
+        let invalid = names::dns1123_subdomain(name);
+        if !invalid.is_empty() {
+            return Err(format!("invalid name {name:?}: {}", invalid.join(", ")));
+        }
+        let address = resolve(address).map_err(|error| format!("{error:#}"))?;
+        Ok(NamedAddress { name: name.to_owned(), address })
+    }
+}
+
+/// The contents of `cluster/cluster.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SharedConfig {
+    /// The cluster ID.
+    pub id: String,
+    /// The initial masters by name. Each one's member ID is its 1-based position in this map.
+    masters: BTreeMap<String, Ipv4Addr>,
+    /// The current masters. Empty until the membership first changes.
+    #[serde(rename = "present", default, skip_serializing_if = "BTreeMap::is_empty")]
+    current: BTreeMap<String, Ipv4Addr>,
+    /// The cluster's CIDRs and DNS domain.
+    #[serde(flatten)]
+    pub networking: Networking,
+}
+
+impl SharedConfig {
+    fn new(id: String, masters: &[NamedAddress], networking: &Networking) -> Result<SharedConfig> {
+        let by_name: BTreeMap<String, Ipv4Addr> =
+            masters.iter().map(|master| (master.name.clone(), master.address)).collect();
+        let addresses: BTreeMap<Ipv4Addr, &String> =
+            by_name.iter().map(|(name, address)| (*address, name)).collect();
+        ensure!(
+            by_name.len() == masters.len() && addresses.len() == masters.len(),
+            "--masters contains a duplicate name or address"
+        );
+        ensure!(
+            masters.len() <= 7,
+            "--masters must list at most 7 masters, because larger clusters slow down every write; 3 or 5 is \
+             recommended"
+        );
+        Ok(SharedConfig { id, masters: by_name, current: BTreeMap::new(), networking: networking.clone() })
+    }
+
+    /// Reads `cluster.json` from the shared directory.
+    pub fn read(shared: &Path) -> Result<SharedConfig> {
+        files::read_json(&config_file(shared))
+    }
+
+    /// Writes `cluster.json` to the shared directory. Its presence implies that the other files exist.
+    pub fn write(&self, shared: &Path) -> Result<()> {
+        files::write_json(&config_file(shared), self)
+    }
+
+    /// Replaces the list of current masters with the Raft membership.
+    pub(crate) fn with_members(self, members: &[(Member, MemberKind)]) -> SharedConfig {
+        SharedConfig { current: addresses(members.iter().map(|(member, _)| member)), ..self }
+    }
+
+    /// Returns the addresses of the current masters by name.
+    pub fn current(&self) -> &BTreeMap<String, Ipv4Addr> {
+        if self.current.is_empty() { &self.masters } else { &self.current }
+    }
+
+    /// Adds a joining master to the current masters.
+    pub fn add(&mut self, name: &str, address: Ipv4Addr) -> Result<()> {
+        let mut masters = self.current().clone();
+        let previous = masters.insert(name.to_owned(), address).filter(|previous| *previous != address);
+        if let Some(previous) = previous {
+            bail!(
+                "master {name} already exists at {previous}; choose another --name, or remove it with `xebec member \
+                 remove {name}` and join again"
+            );
+        }
+        let conflict = masters.iter().find(|(other, at)| **at == address && *other != name);
+        if let Some((other, _)) = conflict {
+            bail!("--address {address} is already used by {other}");
+        }
+        self.current = masters;
+        Ok(())
+    }
+
+    /// Changes the address of the local master `name`. One that has no data has not joined, so only its own copy
+    /// of the list has the old address.
+    pub fn relocate(&mut self, name: &str, address: Ipv4Addr, has_data: bool) -> Result<()> {
+        self.current = self.current().clone();
+        let Some(previous) = self.current.remove(name) else { return self.add(name, address) };
+        if !self.current.is_empty() {
+            ensure!(
+                !has_data,
+                "the other masters know {name} at {previous}, so it cannot move to {address}; run `xebec member \
+                 remove {name}` on another master, delete `cluster` and `master` in --dir, and join with a new token"
+            );
+            return self.add(name, address);
+        }
+        if let Some(initial) = self.masters.get_mut(name).filter(|initial| **initial == previous) {
+            *initial = address;
+        }
+        self.current.insert(name.to_owned(), address);
+        Ok(())
+    }
+
+    /// Returns the initial and the current masters. Masters that joined later have no ID here; it is stored
+    /// in their data directories.
+    fn members(&self) -> Vec<Member> {
+        let member = |id: MemberId, name: &String, address: Ipv4Addr| Member {
+            id,
+            name: name.clone(),
+            peer_address: format!("{address}:{PEER_PORT}"),
+            client_url: url(address),
+        };
+        let numbered = self.masters.iter().zip(1..);
+        let mut members: Vec<Member> =
+            numbered.map(|((name, address), id)| member(MemberId(id), name, *address)).collect();
+        for (name, address) in &self.current {
+            if self.masters.get(name) != Some(address) {
+                members.push(member(ANONYMOUS, name, *address));
+            }
+        }
+        members
+    }
+
+    /// Returns the name and API server URL of each current master.
+    pub fn urls(&self) -> Vec<(String, String)> {
+        self.current().iter().map(|(name, address)| (name.clone(), url(*address))).collect()
+    }
+
+    /// Returns the peer address of each current master.
+    pub fn peer_addresses(&self) -> Vec<String> {
+        self.current().values().map(|address| format!("{address}:{PEER_PORT}")).collect()
+    }
+
+    fn config(&self, name: &str, dir: &Path) -> Result<MasterConfig> {
+        let known = || self.current().keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+        // An initial master may always rejoin.
+        let address = *self.current().get(name).or(self.masters.get(name)).with_context(|| {
+            format!("{name} is not a master of this cluster (masters: {}); pass --address to add it", known())
+        })?;
+        let (members, endpoint) = (self.members(), Endpoint::read(&shared_dir(dir))?);
+        let me = members.iter().find(|member| member.name == name && member.client_url == url(address));
+        Ok(MasterConfig {
+            cluster_id: self.id.clone(),
+            member: me.cloned().context("invariant: every configured master is a member")?,
+            members,
+            api_addresses: [address, Ipv4Addr::LOCALHOST]
+                .map(|ip| SocketAddr::new(IpAddr::V4(ip), API_PORT))
+                .to_vec(),
+            dir: master_dir(dir),
+            pki: shared_dir(dir),
+            networking: self.networking.clone(),
+            tls_sans: endpoint.names(),
+            virtual_ip: endpoint.vip.map(VirtualIp::OnLink),
+            components: endpoint.components.clone(),
+        })
+    }
+
+    /// Returns the name and URL of each context of the admin kubeconfig in `dir`. The default comes first: the
+    /// cluster's shared address, or else the local master, which does not depend on any one other host.
+    pub(crate) fn contexts(&self, dir: &Path) -> Result<Vec<(String, String)>> {
+        let (mut masters, local) = (self.urls(), owner(dir));
+        masters.sort_by_key(|(name, _)| Some(name) != local.as_ref());
+        Ok(Endpoint::read(&shared_dir(dir))?.context().into_iter().chain(masters).collect())
+    }
+}
+
+/// Maps member names to their peer IP addresses.
+pub fn addresses<'a>(members: impl IntoIterator<Item = &'a Member>) -> BTreeMap<String, Ipv4Addr> {
+    let named = members.into_iter().filter_map(|member| {
+        let (host, _) = member.peer_address.rsplit_once(':')?;
+        Some((member.name.clone(), host.parse().ok()?))
+    });
+    named.collect()
+}
+
+/// Keeps the list of masters in the shared directory in sync with the Raft membership. New masters get the
+/// list with their copy, and this master needs it to rejoin after losing its data. Does nothing under `xebec
+/// up`.
+pub async fn sync_master_list(shared: PathBuf, store: StoreHandle) {
+    let Some(dir) = shared.parent().filter(|_| config_file(&shared).exists()) else { return };
+    let mut failing = false;
+    loop {
+        let saved = SharedConfig::read(&shared).and_then(|shared_config| {
+            let status = store.status();
+            match changed(&shared_config, status.id, &status.members) {
+                Some(current) => {
+                    let updated = SharedConfig { current, ..shared_config };
+                    write_admin_kubeconfig(&shared, &admin_kubeconfig(dir), &updated.contexts(dir)?)?;
+                    updated.write(&shared)
+                }
+                None => Ok(()),
+            }
+        });
+        // Log only the first of consecutive failures; the next iteration retries.
+        if let Err(error) = &saved
+            && !failing
+        {
+            tracing::warn!(error = format!("{error:#}"), "failed to update the list of masters");
+        }
+        failing = saved.is_err();
+        tokio::time::sleep(SYNC_INTERVAL).await;
+    }
+}
+
+/// Periodically renews the admin certificate and kubeconfig on this host. Under `xebec up` the supervisor
+/// does this instead.
+pub async fn renew_admin_periodically(shared: PathBuf) {
+    let Some(dir) = shared.parent().filter(|_| config_file(&shared).exists()) else { return };
+    loop {
+        let renewed = SharedConfig::read(&shared).and_then(|shared_config| {
+            renew_admin(
+                &shared,
+                &admin_kubeconfig(dir),
+                &shared_config.contexts(dir)?,
+                OffsetDateTime::now_utc(),
+            )
+        });
+        if let Err(error) = renewed {
+            tracing::warn!(error = format!("{error:#}"), "failed to renew admin certificate; will retry");
+        }
+        tokio::time::sleep(ADMIN_RENEWAL_INTERVAL).await;
+    }
+}
+
+/// Returns the current masters if they differ from the saved list. Returns `None` if `me` is not a member,
+/// since its view of the membership is then unreliable.
+fn changed(
+    shared_config: &SharedConfig,
+    me: MemberId,
+    members: &[(Member, MemberKind)],
+) -> Option<BTreeMap<String, Ipv4Addr>> {
+    let current = addresses(members.iter().map(|(member, _)| member));
+    let is_member = members.iter().any(|(member, _)| member.id == me);
+    (is_member && current != *shared_config.current()).then_some(current)
+}
+
+/// Returns the current masters and the one that owns `dir`. The owner defaults to `name` if no master has run
+/// there yet.
+pub(crate) fn masters_of(dir: &Path, name: &str) -> Result<(BTreeMap<String, Ipv4Addr>, Member)> {
+    let shared_config = SharedConfig::read(&shared_dir(dir))?;
+    let masters = shared_config.current().clone();
+    let name = owner(dir).unwrap_or_else(|| name.to_owned());
+    let address = *masters.get(&name).with_context(|| {
+        let known: Vec<&str> = masters.keys().map(String::as_str).collect();
+        format!("{name} is not a master of this cluster; set --name to one of {}", known.join(", "))
+    })?;
+    let (peer_address, client_url) = (format!("{address}:{PEER_PORT}"), url(address));
+    Ok((masters, Member { id: ANONYMOUS, name, peer_address, client_url }))
+}
+
+/// Rewrites the shared configuration for a recovered cluster with a new ID and `survivor` as its only master.
+pub(crate) fn reset_to_survivor(dir: &Path, id: &str, survivor: &Member) -> Result<()> {
+    let shared = shared_dir(dir);
+    let shared_config =
+        SharedConfig { id: id.to_owned(), current: addresses([survivor]), ..SharedConfig::read(&shared)? };
+    files::write_json(&config_file(&shared), &shared_config)
+}
+
+fn url(address: Ipv4Addr) -> String {
+    format!("https://{address}:{API_PORT}")
+}
+
+/// Returns the directory of this master's certificates and data.
+pub(crate) fn master_dir(dir: &Path) -> PathBuf {
+    dir.join("master")
+}
+
+/// Returns the store's data directory under a master's `--dir`.
+pub fn data_dir(dir: &Path) -> PathBuf {
+    master_dir(dir).join("data")
+}
+
+/// Returns the `--dir` that contains the absolute data directory `data`, if it belongs to a standalone
+/// master.
+pub fn dir_of(data: &Path) -> Option<&Path> {
+    let dir = data.parent()?.parent()?;
+    (data_dir(dir) == data && config_file(&shared_dir(dir)).exists()).then_some(dir)
+}
+
+/// Returns the directory whose contents are identical on all masters.
+pub fn shared_dir(dir: &Path) -> PathBuf {
+    dir.join("cluster")
+}
+
+/// Returns whether `dir` has the shared configuration of a cluster.
+pub fn has_cluster(dir: &Path) -> bool {
+    config_file(&shared_dir(dir)).exists()
+}
+
+/// Returns the name of the master that has run in `dir`.
+pub fn owner(dir: &Path) -> Option<String> {
+    files::read_to_string(&master_dir(dir).join("name")).ok()
+}
+
+pub(crate) fn admin_kubeconfig(dir: &Path) -> PathBuf {
+    dir.join("admin.kubeconfig")
+}
+
+fn config_file(shared: &Path) -> PathBuf {
+    shared.join("cluster.json")
+}
+
+/// Claims the directory for `name`, or fails if another master owns it. Two masters with the same data would
+/// act as one member.
+fn check_owner(dir: &Path, name: &str) -> Result<()> {
+    let path = dir.join("name");
+    if !path.exists() {
+        return files::write(&path, name.as_bytes());
+    }
+    let owner = files::read_to_string(&path)?;
+    ensure!(
+        owner == name,
+        "{} belongs to {owner}, and a master cannot be renamed; omit --name, or run `xebec member remove {owner}`, \
+         delete that directory and start {name} with --address",
+        dir.display()
+    );
+    Ok(())
+}
+
+/// What the operator must be shown after [`prepare`].
+#[derive(Debug)]
+pub struct Notes {
+    /// Lines for the log.
+    pub messages: Vec<String>,
+    /// The recovery key, if the cluster is new.
+    pub recovery_key: Option<RecoveryKey>,
+}
+
+/// Builds a standalone master's configuration and issues its certificates.
+pub fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(MasterConfig, Notes)> {
+    let dir = std::path::absolute(&options.dir)?;
+    let name = options.name.as_str();
+    let shared = shared_dir(&dir);
+    let path = config_file(&shared);
+    let mut messages = Vec::new();
+    let shared_config = match (path.exists(), &options.new_cluster) {
+        (false, None) => bail!(
+            "{} has no cluster; create one with --new-cluster, or join one with --server and --token (a master \
+             listed in --masters needs a copy of {} from the first one)",
+            dir.display(),
+            shared.display()
+        ),
+        (false, Some(new)) => {
+            let id = hex::encode(rand::random::<[u8; 8]>());
+            let shared_config = SharedConfig::new(id, &new.masters, &new.networking)?;
+            ensure!(
+                shared_config.masters.contains_key(name),
+                "--masters does not include this master, {name}"
+            );
+            let others: Vec<&str> =
+                shared_config.masters.keys().map(String::as_str).filter(|other| *other != name).collect();
+            if !others.is_empty() {
+                messages.push(format!(
+                    "copy {} to {} and start `xebec master --name NAME` there",
+                    shared.display(),
+                    others.join(" and ")
+                ));
+            }
+            store::allow_bootstrap(&master_dir(&dir))?;
+            shared_config
+        }
+        (true, new) => {
+            let mut shared_config = SharedConfig::read(&shared)?;
+            // cluster.json is written last, so a missing file means an incomplete copy. It must not be
+            // regenerated.
+            for file in ["ca.crt", "ca.key", "peer-ca.crt", "peer-ca.key", "service-account.key"] {
+                ensure!(
+                    shared.join(file).exists(),
+                    "{} is missing; copy all of {} from another master",
+                    shared.join(file).display(),
+                    shared.display()
+                );
+            }
+            if let Some(new) = new {
+                let requested = SharedConfig::new(shared_config.id.clone(), &new.masters, &new.networking)?;
+                ensure!(
+                    (&requested.masters, &requested.networking)
+                        == (&shared_config.masters, &shared_config.networking),
+                    "{} contains a cluster with different masters or CIDRs; omit --new-cluster to use it, or \
+                     choose another --dir",
+                    shared.display()
+                );
+            }
+            if let Some(address) = options.address {
+                shared_config.add(name, address)?;
+            }
+            shared_config
+        }
+    };
+    let config = shared_config.config(name, &dir)?;
+    check_owner(&config.dir, name)?;
+    ca_rotation::resume(&shared)?;
+    let cas = ClusterCas::load_or_create(&shared, now)?;
+    let kubeconfig = admin_kubeconfig(&dir);
+    cas.issue_admin_credentials(&shared, &kubeconfig, &shared_config.contexts(&dir)?, now)?;
+    let names = MasterNames {
+        member: config.member.id,
+        name,
+        addresses: config.api_addresses.iter().map(SocketAddr::ip).collect(),
+        tls_sans: config.tls_sans.clone(),
+        peer_address: config.peer_address()?.ip(),
+    };
+    issue_master_certificates(&shared, &config.dir, &names, &config.networking, now)?;
+    let recovery_key = (!path.exists()).then(|| recovery_key::create(&shared)).transpose()?;
+    // Written last, so that its presence implies that the other files exist.
+    files::write_json(&path, &shared_config)?;
+    messages.push(format!("admin kubeconfig written to {}", kubeconfig.display()));
+    Ok((config, Notes { messages, recovery_key }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn args(dir: &Path, name: &str, masters: &[&str]) -> SetupOptions {
+        let masters: Vec<_> = masters.iter().map(|text| text.parse().expect("NAME=ADDRESS")).collect();
+        let new_cluster =
+            (!masters.is_empty()).then(|| NewCluster { masters, networking: Networking::default() });
+        SetupOptions { name: name.to_owned(), dir: dir.to_owned(), address: None, new_cluster }
+    }
+
+    #[test]
+    fn masters_with_a_copied_directory_agree_on_the_cluster() {
+        let [first, second] = [(); 2].map(|()| tempfile::tempdir().expect("create temp dir"));
+        let now = OffsetDateTime::now_utc();
+        let error =
+            prepare(&args(second.path(), "b", &[]), now).expect_err("the shared directory was not copied");
+        assert!(error.to_string().contains("copy"), "{error:#}");
+
+        let (config_b, _) =
+            prepare(&args(first.path(), "b", &["b=10.0.0.2", "a=10.0.0.1"]), now).expect("create cluster");
+        std::fs::create_dir(shared_dir(second.path())).expect("create directory");
+        for entry in std::fs::read_dir(shared_dir(first.path())).expect("read directory") {
+            let entry = entry.expect("read directory entry");
+            std::fs::copy(entry.path(), shared_dir(second.path()).join(entry.file_name()))
+                .expect("copy file");
+        }
+        let (config_a, _) = prepare(&args(second.path(), "a", &[]), now).expect("join cluster");
+        assert_eq!((&config_a.cluster_id, &config_a.members), (&config_b.cluster_id, &config_b.members));
+        assert_eq!([config_a.member.id, config_b.member.id], [MemberId(1), MemberId(2)]);
+
+        let key = shared_dir(second.path()).join("ca.key");
+        let saved = std::fs::read(&key).expect("read key");
+        std::fs::remove_file(&key).expect("remove key");
+        let incomplete = prepare(&args(second.path(), "a", &[]), now).expect_err("incomplete copy");
+        assert!(incomplete.to_string().contains("ca.key is missing"), "{incomplete:#}");
+        std::fs::write(&key, saved).expect("restore key");
+
+        let unknown = prepare(&args(second.path(), "c", &[]), now).expect_err("unknown master");
+        assert!(unknown.to_string().contains("masters: a, b"), "{unknown:#}");
+        let other =
+            prepare(&args(first.path(), "b", &["b=10.0.0.2"]), now).expect_err("conflicting --masters");
+        assert!(other.to_string().contains("different masters"), "{other:#}");
+    }
+
+    #[test]
+    fn names_and_addresses_are_checked() {
+        for invalid in ["a", "a=", "a=10.0.0", "A=10.0.0.1"] {
+            assert!(invalid.parse::<NamedAddress>().is_err(), "{invalid}");
+        }
+        let twice: Vec<NamedAddress> =
+            ["a=10.0.0.1", "b=10.0.0.1"].iter().map(|text| text.parse().expect("NAME=ADDRESS")).collect();
+        let networking = Networking::default();
+        assert!(SharedConfig::new("id".to_owned(), &twice, &networking).is_err());
+    }
+
+    #[test]
+    fn only_a_sole_master_or_one_that_never_joined_can_move() -> Result<()> {
+        let address = |last| Ipv4Addr::new(10, 0, 0, last);
+        let first = [NamedAddress { name: "a".to_owned(), address: address(1) }];
+        let mut shared_config = SharedConfig::new("id".to_owned(), &first, &Networking::default())?;
+        shared_config.relocate("a", address(2), true)?;
+        let moved = shared_config.config("a", Path::new("/x"))?;
+        assert_eq!((moved.member.id, moved.member.peer_address.as_str()), (MemberId(1), "10.0.0.2:2380"));
+        assert_eq!(moved.members.len(), 1);
+
+        shared_config.add("b", address(33))?;
+        shared_config.relocate("b", address(3), false)?;
+        assert_eq!(shared_config.peer_addresses(), ["10.0.0.2:2380", "10.0.0.3:2380"]);
+        let error = shared_config.relocate("b", address(4), true).expect_err("b has joined");
+        assert!(error.to_string().contains("xebec member remove b"), "{error}");
+        Ok(())
+    }
+
+    #[test]
+    fn added_master_does_not_change_existing_member_ids() {
+        let networking = Networking::default();
+        let first: Vec<NamedAddress> =
+            ["b=10.0.0.2", "c=10.0.0.3"].iter().map(|text| text.parse().expect("NAME=ADDRESS")).collect();
+        let mut shared_config =
+            SharedConfig::new("id".to_owned(), &first, &networking).expect("valid masters");
+        let address = |last| Ipv4Addr::new(10, 0, 0, last);
+        shared_config.add("a", address(1)).expect("add master");
+        let numbers: Vec<(String, u64)> =
+            shared_config.members().into_iter().map(|member| (member.name, member.id.0)).collect();
+        assert_eq!(numbers, [("b", 1), ("c", 2), ("a", 0)].map(|(name, id)| (name.to_owned(), id)));
+        let config = shared_config.config("a", Path::new("/x")).expect("known master");
+        assert_eq!(config.member.peer_address, "10.0.0.1:2380");
+        assert!(shared_config.add("b", address(4)).is_err(), "b has another address");
+        assert!(shared_config.add("d", address(1)).is_err(), "the address is in use");
+
+        // Master a leaves. A node that is not in the membership must not update the list.
+        let all = shared_config.members().into_iter().filter(|member| member.name != "a");
+        let all: Vec<_> = all.map(|member| (member, MemberKind::Voter)).collect();
+        assert_eq!(changed(&shared_config, MemberId(7), &all), None);
+        shared_config.current = changed(&shared_config, MemberId(1), &all).expect("two masters remain");
+        assert_eq!(shared_config.current, shared_config.masters);
+        assert_eq!(changed(&shared_config, MemberId(1), &all), None);
+    }
+}

@@ -1,0 +1,203 @@
+//! Worker join: a worker sends a join token and a CSR to any master, and receives a node certificate and the
+//! cluster's settings. The upstream counterparts are `kubeadm join` and kubelet TLS bootstrapping.
+//!
+//! The request is `POST /xebec/v1/join` with the join token as bearer token. The master signs for
+//! `system:node:NAME` and ignores the subject of the CSR. It refuses the name of a master or of an existing
+//! Node. A worker registers its Node only after it has saved its certificate, so an interrupted join can be
+//! repeated.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use auth::JoinToken;
+use client::tls::{ClientTls, Trust};
+use client::transport::{get, request_once};
+use http::Uri;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use time::OffsetDateTime;
+
+use crate::bootstrap::join_client::JoinClient;
+use crate::components::Components;
+use crate::files;
+use crate::pki::node_cert_rotation::NodeCertificates;
+use crate::pki::x509::{self, CertKeyPair, Subject};
+
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The body of a join request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct JoinRequest {
+    /// The name under which the node will register.
+    pub node_name: String,
+    /// The CSR, PEM-encoded.
+    pub certificate_request: String,
+}
+
+/// The body of a join response.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct JoinResponse {
+    /// The node's client and serving certificate, PEM-encoded.
+    pub certificate: String,
+    /// The cluster CA certificate, PEM-encoded.
+    pub ca: String,
+    /// The URLs of all masters.
+    pub servers: Vec<String>,
+    /// The cluster IP of the DNS Service.
+    pub cluster_dns: IpAddr,
+    /// The DNS domain, such as `cluster.local`.
+    pub cluster_domain: String,
+    /// The CIDR of cluster IPs.
+    pub service_cidr: String,
+    /// The CIDR that contains every node's pod CIDR.
+    pub pod_cidr: String,
+    /// The built-in components that the cluster uses.
+    #[serde(default)]
+    pub components: Components,
+}
+
+/// Joins the cluster through the first of `servers` that responds.
+pub async fn join(
+    servers: &[Uri],
+    token: &JoinToken,
+    node_name: &str,
+) -> Result<(JoinResponse, CertKeyPair)> {
+    let subject = Subject { common_name: node_name.to_owned(), ..Subject::default() };
+    let (key, certificate_request) = x509::certificate_request(&subject)?;
+    let request = JoinRequest { node_name: node_name.to_owned(), certificate_request };
+    let advice = "create one with `xebec token create`; for an `xebec up` cluster, the token is in the file \
+                  join-token in the cluster directory";
+    let client = JoinClient { servers, ca_sha256: token.ca_sha256, bearer: token.token.to_string(), advice };
+    let response: JoinResponse = client.post(&request).await?;
+    let pair = CertKeyPair { cert: response.certificate.clone(), key };
+    Ok((response, pair))
+}
+
+/// Fails if another live host is using the node name, since both would run that node's pods. Masters of
+/// earlier releases sign for an existing Node.
+pub(crate) async fn ensure_name_available(
+    servers: &[Uri],
+    (response, pair): &(JoinResponse, CertKeyPair),
+    name: &str,
+    ip: Ipv4Addr,
+) -> Result<()> {
+    let identity = Some((pair.cert.clone(), pair.key.clone()));
+    let tls = ClientTls { trust: Trust::Ca(response.ca.clone()), identity };
+    for server in servers {
+        let request = get(server, &format!("/api/v1/nodes/{name}"))?;
+        let pending = request_once(&tls, None, request, RESPONSE_BYTES_MAX);
+        let Ok(Ok((_, node))) = tokio::time::timeout(REQUEST_TIMEOUT, pending).await else { continue };
+        // The usual response is NotFound.
+        let node: Value = serde_json::from_slice(&node).unwrap_or_default();
+        if let Some(address) = conflicting_address(&node, ip) {
+            bail!(
+                "node {name} already exists at {address} and is Ready; choose another name with --name NAME, or \
+                 delete the old node if its host is gone (kubectl delete node {name})"
+            );
+        }
+        return Ok(());
+    }
+    Ok(())
+}
+
+/// Returns the node's address if it is Ready and the address differs from `ip`.
+fn conflicting_address(node: &Value, ip: Ipv4Addr) -> Option<&str> {
+    let mut addresses = node["status"]["addresses"].as_array()?.iter();
+    let address = addresses.find(|address| address["type"] == "InternalIP")?["address"].as_str()?;
+    (is_ready(node) && address != ip.to_string()).then_some(address)
+}
+
+/// Returns true if the Node's Ready condition is `True`.
+pub fn is_ready(node: &Value) -> bool {
+    let conditions = node["status"]["conditions"].as_array();
+    conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"))
+}
+
+/// Returns the join response and node certificates saved by an earlier run, or joins the cluster if they are
+/// missing or expired.
+pub async fn load_or_join(
+    dir: &Path,
+    servers: &[Uri],
+    token: impl FnOnce() -> Result<JoinToken>,
+    name: &str,
+    ip: Ipv4Addr,
+) -> Result<(JoinResponse, NodeCertificates)> {
+    if let Ok((response, certificates)) = load_saved(dir)
+        && certificates.are_valid(OffsetDateTime::now_utc())
+    {
+        ensure_same_name(dir, name)?;
+        return Ok((response, certificates));
+    }
+    let joined = join(servers, &token()?, name).await?;
+    // Check before saving anything, because the next start would skip this check.
+    ensure_name_available(servers, &joined, name, ip).await?;
+    let (response, pair) = joined;
+    let certificates = save(dir, &response, &pair)?;
+    Ok((response, certificates))
+}
+
+/// Saves the result of a join in a worker's directory.
+pub fn save(dir: &Path, response: &JoinResponse, pair: &CertKeyPair) -> Result<NodeCertificates> {
+    let certificates = NodeCertificates::joined(dir, pair)?;
+    files::write_json(&dir.join("cluster.json"), response)?;
+    Ok(certificates)
+}
+
+/// Returns the name under which the worker in `dir` has joined.
+pub fn saved_name(dir: &Path) -> Option<String> {
+    let subject = x509::subject(&NodeCertificates::read(dir).ok()?.client).ok()?;
+    subject.common_name.strip_prefix(auth::NODE_USER_PREFIX).map(str::to_owned)
+}
+
+/// Fails if the worker in `dir` has joined under another name.
+pub fn ensure_same_name(dir: &Path, name: &str) -> Result<()> {
+    let saved = saved_name(dir).unwrap_or_else(|| name.to_owned());
+    ensure!(
+        saved == name,
+        "{0} belongs to node {saved}, which cannot be renamed to {name}; run `xebec worker --teardown --dir {0}`, \
+         delete that directory and the Node, and join again",
+        dir.display()
+    );
+    Ok(())
+}
+
+/// Reads the join response and node certificates saved by an earlier run.
+pub fn load_saved(dir: &Path) -> Result<(JoinResponse, NodeCertificates)> {
+    Ok((files::read_json(&dir.join("cluster.json"))?, NodeCertificates::read(dir)?))
+}
+
+/// Returns the directory for a cluster's sockets on this host. It is under /run because socket paths must be
+/// short.
+pub fn run_dir(cluster_id: &str) -> PathBuf {
+    Path::new("/run/xebec").join(cluster_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_name_conflicts_while_another_host_is_ready() {
+        let node = |ready: &str| {
+            serde_json::json!({"status": {
+                "conditions": [{"type": "Ready", "status": ready}],
+                "addresses": [
+                    {"type": "Hostname", "address": "debian"},
+                    {"type": "InternalIP", "address": "10.0.0.5"},
+                ],
+            }})
+        };
+        let (local, other) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
+        assert_eq!(conflicting_address(&node("True"), other), Some("10.0.0.5"));
+        // The worker lost its disk, or another host replaces it.
+        assert_eq!(conflicting_address(&node("True"), local), None);
+        assert_eq!(conflicting_address(&node("Unknown"), other), None);
+        let missing = serde_json::json!({"kind": "Status", "status": "Failure", "code": 404});
+        assert_eq!(conflicting_address(&missing, other), None);
+    }
+}

@@ -1,0 +1,69 @@
+//! The protocol of a master's backup endpoints. Each has its own path, so that a role can allow one of them.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use ctl::Api;
+use http::Request;
+use http::header::ACCEPT;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use store::LogIndex;
+
+use crate::backup::recovery_key::Recipient;
+
+const JSON: &str = "application/json";
+/// Long enough for the largest store over a slow link.
+const TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// Streams a backup to a client that accepts `application/octet-stream`. Otherwise it makes the master write a Raft
+/// snapshot to its data directory.
+pub const SNAPSHOT_PATH: &str = "/xebec/v1/snapshot";
+/// Replaces the public recovery key with the request body. Access to it and to backups amounts to the CA keys.
+pub const RECOVERY_KEY_PATH: &str = "/xebec/v1/recovery-key";
+/// Responds with a [`BackupStatus`].
+pub const BACKUP_STATUS_PATH: &str = "/xebec/v1/backup-status";
+
+/// The state of one master's scheduled backups.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupStatus {
+    /// The ID of the cluster's recovery key.
+    pub recovery_key: Option<String>,
+    /// The newest backup that this master knows of.
+    pub newest: Option<String>,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+}
+
+async fn post(api: &Api, path: &str, accept: &str, body: String) -> Result<Bytes> {
+    let response = api.exchange(Request::post(path).header(ACCEPT, accept).body(body.into())?);
+    let (status, body) = tokio::time::timeout(TIMEOUT, response).await.context("request timed out")??;
+    if !status.is_success() {
+        let error: Value = serde_json::from_slice(&body).unwrap_or_default();
+        bail!("POST {path} failed with {status}: {}", error["message"].as_str().unwrap_or_default());
+    }
+    Ok(body)
+}
+
+/// Downloads a backup that includes every acknowledged write.
+pub async fn download(api: &Api) -> Result<Vec<u8>> {
+    let body = post(api, SNAPSHOT_PATH, "application/octet-stream", String::new()).await?;
+    ensure!(
+        !body.starts_with(b"{"),
+        "the master runs an earlier release; run this command on it, with --dir"
+    );
+    Ok(body.into())
+}
+
+/// Makes a master write a Raft snapshot, and returns the log index that it will cover.
+pub(crate) async fn request_snapshot(api: &Api) -> Result<LogIndex> {
+    let response: Value = serde_json::from_slice(&post(api, SNAPSHOT_PATH, JSON, String::new()).await?)?;
+    response["covers"].as_u64().map(LogIndex).context("the snapshot response has no log index")
+}
+
+/// Makes `recipient` the one that later backups are encrypted to.
+pub async fn set_recipient(api: &Api, recipient: Recipient) -> Result<()> {
+    post(api, RECOVERY_KEY_PATH, JSON, recipient.to_string()).await.map(drop)
+}

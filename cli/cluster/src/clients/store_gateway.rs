@@ -1,0 +1,209 @@
+//! A client for the JSON gateway of the store's etcd API.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use client::tls::{ClientTls, Trust};
+use http::header::{AUTHORIZATION, HOST};
+use http::{Method, Request, Response, Uri};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustls::pki_types::ServerName;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+
+use crate::files;
+
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// The time allowed for a member to write and send a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Downloads a snapshot from a running store, in the native format if `native` is set and in etcd's format
+/// otherwise.
+pub async fn snapshot(endpoints: &[String], credentials: &Credentials, native: bool) -> Result<Vec<u8>> {
+    let path = if native { "/v3/xebec/snapshot" } else { "/v3/maintenance/snapshot" };
+    let mut client = GatewayClient::connect(endpoints, credentials).await?;
+    let taken = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.snapshot(path)).await;
+    taken.with_context(|| format!("timed out downloading a snapshot from {}", client.server))?
+}
+
+/// Decodes the chunk in one line of a snapshot stream.
+fn decode_chunk(line: &[u8]) -> Result<Vec<u8>> {
+    let value: Value = serde_json::from_slice(line).context("invalid JSON in the response")?;
+    if let Some(error) = value["error"]["message"].as_str().or(value["message"].as_str()) {
+        bail!("{error}");
+    }
+    Ok(STANDARD.decode(value["result"]["blob"].as_str().unwrap_or_default())?)
+}
+
+/// Parses a 64-bit integer from the gateway, which encodes it as a string and omits it if it is zero.
+pub fn number(value: &Value) -> Option<u64> {
+    match value {
+        Value::String(text) => text.parse().ok(),
+        Value::Null => Some(0),
+        other => other.as_u64(),
+    }
+}
+
+/// An HTTP/2 connection to one member's JSON gateway.
+pub struct GatewayClient {
+    server: Uri,
+    requests: http2::SendRequest<Full<Bytes>>,
+    token: Option<String>,
+    /// The task that drives the connection; it is aborted on drop. Connection errors surface in the pending
+    /// request.
+    _connection: JoinSet<()>,
+}
+
+impl GatewayClient {
+    /// Connects to the first endpoint that responds.
+    pub async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<GatewayClient> {
+        let mut failures = Vec::new();
+        for server in endpoints {
+            match tokio::time::timeout(TIMEOUT, GatewayClient::connect_to(credentials, server)).await {
+                Ok(Ok(client)) => return Ok(client),
+                Ok(Err(error)) => failures.push(format!("{server}: {error:#}")),
+                Err(_) => failures.push(format!("{server}: connection timed out")),
+            }
+        }
+        bail!("no endpoint is reachable: {}", failures.join("; "))
+    }
+
+    async fn connect_to(credentials: &Credentials, server: &str) -> Result<GatewayClient> {
+        let text = if server.contains("://") { server.to_owned() } else { format!("http://{server}") };
+        let server: Uri = text.parse()?;
+        let host = server.host().context("the URL has no host")?.trim_matches(['[', ']']).to_owned();
+        let stream = TcpStream::connect((host.as_str(), server.port_u16().unwrap_or(2379))).await?;
+        let (requests, connection) = if server.scheme_str() == Some("https") {
+            let config = credentials.tls()?.config()?;
+            let name = ServerName::try_from(host)?;
+            handshake(TlsConnector::from(config).connect(name, stream).await?).await?
+        } else {
+            handshake(stream).await?
+        };
+        let mut client = GatewayClient { server, requests, token: None, _connection: connection };
+        if let Some((name, password)) = credentials.user.as_deref().and_then(|user| user.split_once(':')) {
+            let response =
+                client.call("/v3/auth/authenticate", &json!({"name": name, "password": password})).await?;
+            client.token = response["token"].as_str().map(str::to_owned);
+        }
+        Ok(client)
+    }
+
+    /// Returns the latest `limit` versions of a key.
+    pub async fn history(&mut self, key: &str, limit: u64) -> Result<Value> {
+        let request = json!({"key": STANDARD.encode(key), "limit": limit.to_string()});
+        self.call("/v3/xebec/key-history", &request).await
+    }
+
+    /// Reads a streamed snapshot, which has one chunk per line.
+    async fn snapshot(&mut self, path: &str) -> Result<Vec<u8>> {
+        let mut body = self.send(path, &json!({})).await?.into_body();
+        let (mut line, mut snapshot): (Vec<u8>, Vec<u8>) = (Vec::new(), Vec::new());
+        while let Some(frame) = body.frame().await {
+            // Ignore trailers.
+            line.extend_from_slice(&frame?.into_data().unwrap_or_default());
+            while let Some(end) = line.iter().position(|byte| *byte == b'\n') {
+                let rest = line.split_off(end + 1);
+                snapshot.extend(decode_chunk(&line)?);
+                line = rest;
+            }
+        }
+        // An error response has no trailing newline.
+        if !line.is_empty() {
+            snapshot.extend(decode_chunk(&line)?);
+        }
+        Ok(snapshot)
+    }
+
+    /// Makes a unary call.
+    pub async fn call(&mut self, path: &str, request: &Value) -> Result<Value> {
+        let exchange = async {
+            let response = self.send(path, request).await?;
+            let code = response.status();
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+            Ok::<_, anyhow::Error>((code, body.map_err(|error| anyhow!("{error}"))?.to_bytes()))
+        };
+        let (code, body) = tokio::time::timeout(TIMEOUT, exchange).await.context("request timed out")??;
+        let value: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if code.is_success() {
+            return Ok(value);
+        }
+        let message = value["message"].as_str().map(str::to_owned);
+        bail!("{}", message.unwrap_or_else(|| format!("{code} {}", String::from_utf8_lossy(&body))))
+    }
+
+    /// Sends a request and returns the response with its body unread.
+    async fn send(&mut self, path: &str, request: &Value) -> Result<Response<Incoming>> {
+        let authority = self.server.authority().context("the URL has no host")?.as_str();
+        let uri = format!("{}://{authority}{path}", self.server.scheme_str().unwrap_or("http"));
+        let mut builder = Request::builder().method(Method::POST).uri(uri).header(HOST, authority);
+        if let Some(token) = &self.token {
+            builder = builder.header(AUTHORIZATION, token);
+        }
+        Ok(self.requests.send_request(builder.body(Full::from(serde_json::to_vec(request)?))?).await?)
+    }
+}
+
+/// Performs the HTTP/2 handshake and spawns the connection task.
+async fn handshake<S>(stream: S) -> Result<(http2::SendRequest<Full<Bytes>>, JoinSet<()>)>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (requests, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { connection.await.unwrap_or_default() });
+    Ok((requests, tasks))
+}
+
+impl Credentials {
+    fn tls(&self) -> Result<ClientTls> {
+        let read = |file: &Option<PathBuf>| file.as_deref().map(files::read_to_string).transpose();
+        let ca = read(&self.cacert)?.context("--cacert is required for an https endpoint")?;
+        let identity = read(&self.cert)?.zip(read(&self.key_file)?);
+        Ok(ClientTls { trust: Trust::Ca(ca), identity })
+    }
+}
+
+/// TLS files and a password for connecting to a store.
+pub struct Credentials {
+    /// The CA bundle that verifies the server.
+    pub cacert: Option<PathBuf>,
+    /// The client certificate.
+    pub cert: Option<PathBuf>,
+    /// Its key.
+    pub key_file: Option<PathBuf>,
+    /// `NAME:PASSWORD`.
+    pub user: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_line_decodes_to_a_chunk_or_an_error() {
+        let decode_chunk =
+            |value: Value| decode_chunk(value.to_string().as_bytes()).map_err(|error| error.to_string());
+        assert_eq!(
+            decode_chunk(json!({"result": {"blob": "YWI=", "remaining_bytes": "7"}})),
+            Ok(b"ab".to_vec())
+        );
+        let error = Err("permission denied".to_owned());
+        assert_eq!(decode_chunk(json!({"error": {"message": "permission denied", "code": 7}})), error);
+        assert_eq!(
+            decode_chunk(json!({"error": "permission denied", "message": "permission denied"})),
+            error
+        );
+    }
+}

@@ -1,0 +1,64 @@
+//! Which of the built-in components a cluster uses, and their settings. The counterparts are k3s's `--disable` flags.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+/// A built-in component that can be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Component {
+    /// The pod network: the bridge, routes, overlay, masquerading and NetworkPolicies.
+    Cni,
+    /// Enforcement of NetworkPolicies.
+    NetworkPolicy,
+    /// The rules for Services.
+    #[value(alias = "kube-proxy")]
+    Proxy,
+    /// Cluster DNS.
+    #[value(alias = "coredns")]
+    Dns,
+    /// The default scheduler.
+    Scheduler,
+    /// The default StorageClass and its provisioner.
+    #[value(alias = "local-storage")]
+    LocalPath,
+    /// Addresses for LoadBalancer Services.
+    #[value(alias = "servicelb")]
+    LoadBalancer,
+    /// Nothing: enables all components again.
+    None,
+}
+
+/// The cloud controller manager of a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum CloudProvider {
+    /// The masters' own.
+    #[default]
+    Builtin,
+    /// One that you deploy. New nodes are tainted until it has initialized them.
+    External,
+}
+
+/// The settings that all masters share, and that a worker receives when it joins.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Components {
+    /// The components that are turned off.
+    pub disable: BTreeSet<Component>,
+    /// The cloud controller manager.
+    pub cloud_provider: CloudProvider,
+    /// The addresses for LoadBalancer Services. If there are none, the nodes' own are used.
+    pub load_balancer_pool: Vec<RangeInclusive<Ipv4Addr>>,
+}
+
+impl Components {
+    /// Returns whether `component` is enabled.
+    pub fn has(&self, component: Component) -> bool {
+        !self.disable.contains(&component)
+    }
+}

@@ -1,0 +1,152 @@
+//! The flags that replace or configure built-in components.
+
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, ValueEnum};
+use network::Subnet;
+
+use crate::components::{CloudProvider, Component, Components};
+use crate::networking::Networking;
+
+/// Maximum number of addresses in one range of the pool, which is searched linearly.
+const RANGE_SIZE_MAX: u32 = 4096;
+
+/// The flags of `xebec worker`, `xebec master` and `xebec up`.
+#[derive(Args, Clone, Debug)]
+pub struct SwitchArgs {
+    /// Built-in component to turn off. Can be repeated. Masters save it, and hosts that join inherit it.
+    #[arg(long, value_name = "COMPONENT", value_delimiter = ',')]
+    disable: Vec<Component>,
+    /// Cloud controller manager. Masters save it, and hosts that join inherit it [default: builtin].
+    #[arg(long, value_name = "PROVIDER")]
+    cloud_provider: Option<CloudProvider>,
+}
+
+impl SwitchArgs {
+    /// Applies the flags to saved or inherited settings.
+    pub fn apply(&self, mut components: Components) -> Components {
+        if !self.disable.is_empty() {
+            components.disable = self.disable.iter().copied().filter(|one| *one != Component::None).collect();
+        }
+        components.cloud_provider = self.cloud_provider.unwrap_or(components.cloud_provider);
+        components
+    }
+}
+
+/// Returns the flags that give a worker these settings.
+pub fn worker_args(components: &Components) -> Vec<String> {
+    fn flag(name: &str, value: &impl ValueEnum) -> Option<String> {
+        Some(format!("--{name}={}", value.to_possible_value()?.get_name()))
+    }
+    let disabled = components.disable.iter().chain([&Component::None]).map(|one| flag("disable", one));
+    disabled.chain([flag("cloud-provider", &components.cloud_provider)]).flatten().collect()
+}
+
+/// The flags of `xebec master` and `xebec up`.
+#[derive(Args, Clone, Debug)]
+pub struct ComponentArgs {
+    #[command(flatten)]
+    switches: SwitchArgs,
+    /// Unused addresses on the nodes' link for LoadBalancer Services, as a CIDR or FIRST-LAST; `none` uses the nodes'
+    /// own addresses. Can be repeated. Saved, and inherited by joining masters [default: none; under `xebec up`, 50
+    /// addresses of its bridge].
+    #[arg(long, value_name = "RANGE", value_delimiter = ',')]
+    load_balancer_pool: Vec<String>,
+}
+
+impl ComponentArgs {
+    /// Applies the flags to saved or inherited settings, and checks the result against the cluster's other addresses.
+    pub fn apply(
+        &self,
+        saved: Components,
+        networking: &Networking,
+        vip: Option<Ipv4Addr>,
+    ) -> Result<Components> {
+        let mut components = self.switches.apply(saved);
+        if !self.load_balancer_pool.is_empty() {
+            let ranges = self.load_balancer_pool.iter().filter(|text| *text != "none");
+            let ranges = ranges
+                .map(|text| range(text).with_context(|| format!("invalid --load-balancer-pool {text}")));
+            components.load_balancer_pool = ranges.collect::<Result<_>>()?;
+            ensure!(
+                components.load_balancer_pool.is_empty()
+                    || (components.has(Component::LoadBalancer)
+                        && components.cloud_provider == CloudProvider::Builtin),
+                "--load-balancer-pool has no effect with --disable load-balancer or --cloud-provider external; omit it"
+            );
+        }
+        let taken = [networking.service_cidr.clone(), networking.pod_cidr.clone()].into_iter();
+        for text in taken.chain(vip.map(|vip| vip.to_string())) {
+            let taken = bounds(&text)?;
+            ensure!(
+                components
+                    .load_balancer_pool
+                    .iter()
+                    .all(|own| own.end() < taken.start() || taken.end() < own.start()),
+                "--load-balancer-pool overlaps {text}, which the cluster uses; choose unused addresses on the nodes' link"
+            );
+        }
+        Ok(components)
+    }
+}
+
+fn bounds(text: &str) -> Result<RangeInclusive<Ipv4Addr>> {
+    ensure!(!text.contains(':'), "IPv6 is not supported");
+    if text.contains('/') {
+        let subnet: Subnet = text.parse()?;
+        let hosts = u32::MAX.checked_shr(subnet.prefix().into()).unwrap_or(0);
+        return Ok(subnet.network()..=Ipv4Addr::from_bits(subnet.network().to_bits() | hosts));
+    }
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let address =
+        |text: &str| text.parse::<Ipv4Addr>().ok().context("expected a CIDR, an address or FIRST-LAST");
+    Ok(address(first)?..=address(last)?)
+}
+
+fn range(text: &str) -> Result<RangeInclusive<Ipv4Addr>> {
+    let range = bounds(text)?;
+    let span = range
+        .end()
+        .to_bits()
+        .checked_sub(range.start().to_bits())
+        .context("the first address is after the last")?;
+    ensure!(span < RANGE_SIZE_MAX, "a range may have at most {RANGE_SIZE_MAX} addresses");
+    Ok(range)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pools_are_validated() {
+        #[derive(clap::Parser)]
+        struct TestCli {
+            #[command(flatten)]
+            components: ComponentArgs,
+        }
+        let check = |flags: &str, expected: &str| {
+            let line = format!("master --load-balancer-pool {flags}");
+            let args = <TestCli as clap::Parser>::parse_from(line.split(' ')).components;
+            let found = match args.apply(
+                Components::default(),
+                &Networking::default(),
+                Some([192, 0, 2, 1].into()),
+            ) {
+                Ok(components) => format!("{:?}", components.load_balancer_pool),
+                Err(error) => format!("{error:#}"),
+            };
+            assert!(found.contains(expected), "{flags}: {found}");
+        };
+        check("192.0.2.16/28,192.0.2.40-192.0.2.41", "[192.0.2.16..=192.0.2.31, 192.0.2.40..=192.0.2.41]");
+        check("none", "[]");
+        check("192.0.2.0/24", "overlaps 192.0.2.1");
+        check("10.244.3.7", "overlaps 10.244.0.0/16");
+        check("192.0.2.9-192.0.2.8", "after the last");
+        check("172.16.0.0/12", "at most");
+        check("fd00::/120", "IPv6");
+        check("192.0.2.9 --cloud-provider external", "no effect");
+    }
+}

@@ -1,0 +1,30 @@
+//! The Raft timeout flags of `xebec master` and `xebec store`.
+
+use anyhow::{Context, Result};
+use clap::Args;
+use store::{Builder, TimeoutOverride};
+
+/// Raft timeout flags, named as in etcd.
+#[derive(Args, Clone, Debug)]
+pub struct TimeoutArgs {
+    /// Election timeout of this member in milliseconds; use ten times the round-trip time between members. Takes
+    /// precedence over the cluster's setting and needs no quorum [default: the cluster's setting, initially 330].
+    #[arg(long, env = "ETCD_ELECTION_TIMEOUT", value_name = "MILLISECONDS")]
+    election_timeout: Option<u32>,
+    /// Heartbeat interval in milliseconds, at most a fifth of the election timeout. If only one of the two flags
+    /// is set, the other follows at a ratio of ten.
+    #[arg(long, env = "ETCD_HEARTBEAT_INTERVAL", value_name = "MILLISECONDS")]
+    heartbeat_interval: Option<u32>,
+}
+
+impl TimeoutArgs {
+    /// Validates the flags and applies them to a store member.
+    pub fn apply(&self, builder: Builder) -> Result<Builder> {
+        let timeouts = TimeoutOverride::from_millis(self.election_timeout, self.heartbeat_interval)
+            .context("invalid --election-timeout or --heartbeat-interval")?;
+        Ok(match timeouts {
+            Some(timeouts) => builder.timeouts(timeouts),
+            None => builder,
+        })
+    }
+}

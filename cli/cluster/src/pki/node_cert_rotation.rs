@@ -1,0 +1,292 @@
+//! Rotation of a worker's client and serving certificates. The upstream counterpart is
+//! `pkg/kubelet/certificate`.
+//!
+//! Joining issues one certificate for both purposes. Each is then renewed near the end of its lifetime
+//! through a CertificateSigningRequest (CSR) made with the node's own credentials. Both are also renewed when
+//! another CA starts to sign.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use client::k8s_openapi::ByteString;
+use client::k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use client::kube::api::PostParams;
+use client::kube::{Api, Client};
+use client::metrics::{Gauge, Metric};
+use time::OffsetDateTime;
+use tokio::sync::watch;
+
+use crate::files;
+use crate::pki::x509::{self, CertKeyPair, Subject, is_due};
+
+/// The interval between expiry checks. Polling is more robust against clock changes and suspend than one long
+/// timer.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// The first delay after a failed renewal. It doubles up to [`CHECK_INTERVAL`].
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The time to wait for a CSR to be signed, as in the upstream kubelet.
+const SIGNING_WAIT: Duration = Duration::from_secs(900);
+const SIGNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The metrics of one certificate. Failures are gauges, because a counter would get the suffix `_total`, which
+/// upstream's alerts do not expect.
+struct Metrics {
+    ttl: Metric<Gauge, 0>,
+    failures: Metric<Gauge, 0>,
+}
+
+impl Metrics {
+    const fn new(ttl: &'static str, failures: &'static str) -> Metrics {
+        Metrics {
+            ttl: Metric::new(ttl, "Remaining lifetime of the certificate.", [], Gauge::default),
+            failures: Metric::new(failures, "Failed renewals of the certificate.", [], Gauge::default),
+        }
+    }
+}
+
+static CLIENT_METRICS: Metrics = Metrics::new(
+    "kubelet_certificate_manager_client_ttl_seconds",
+    "kubelet_certificate_manager_client_expiration_renew_errors",
+);
+static SERVING_METRICS: Metrics =
+    Metrics::new("kubelet_certificate_manager_server_ttl_seconds", "kubelet_server_expiration_renew_errors");
+
+/// The purpose of a node certificate.
+#[derive(Clone, Copy, Debug)]
+pub enum Purpose {
+    /// Authenticates the node to the API server.
+    Client,
+    /// Authenticates the kubelet to its clients.
+    Serving,
+}
+
+impl Purpose {
+    /// Returns the file name. The certificate and key share one file so that they are replaced atomically.
+    fn file(self) -> &'static str {
+        match self {
+            Purpose::Client => "client.pem",
+            Purpose::Serving => "serving.pem",
+        }
+    }
+}
+
+/// A node's certificates, each bundled with its private key, PEM-encoded.
+pub struct NodeCertificates {
+    /// The client certificate and its key.
+    pub client: String,
+    /// The serving certificate and its key.
+    pub serving: String,
+}
+
+impl NodeCertificates {
+    /// Reads the certificates from a worker's directory.
+    pub fn read(dir: &Path) -> Result<NodeCertificates> {
+        let read = |purpose: Purpose| {
+            let saved = files::read_to_string(&dir.join(purpose.file()));
+            // Earlier releases stored a single certificate for both purposes.
+            saved.or_else(|_| {
+                x509::read_pair(&dir.join("node.crt"), &dir.join("node.key")).map(|pair| pair.pem())
+            })
+        };
+        Ok(NodeCertificates { client: read(Purpose::Client)?, serving: read(Purpose::Serving)? })
+    }
+
+    /// Saves the certificate issued on joining as both the client and the serving certificate.
+    pub(crate) fn joined(dir: &Path, pair: &CertKeyPair) -> Result<NodeCertificates> {
+        let pem = pair.pem();
+        for purpose in [Purpose::Client, Purpose::Serving] {
+            files::write_secret(&dir.join(purpose.file()), pem.as_bytes())?;
+        }
+        Ok(NodeCertificates { client: pem.clone(), serving: pem })
+    }
+
+    /// Returns true if neither certificate has expired.
+    pub(crate) fn are_valid(&self, now: OffsetDateTime) -> bool {
+        let is_valid =
+            |pem: &String| x509::validity(pem).is_ok_and(|validity| now.unix_timestamp() < validity.end);
+        is_valid(&self.client) && is_valid(&self.serving)
+    }
+}
+
+/// Renews the certificates of one node.
+pub struct CertificateRotator<'a> {
+    /// The directory in which the certificates are stored.
+    pub dir: &'a Path,
+    /// The node's name.
+    pub name: &'a str,
+    /// The client that submits the CSRs.
+    pub client: Client,
+    /// The trusted CAs, starting with the one that signs.
+    pub ca: watch::Receiver<String>,
+    /// Whether the node belongs to a master, which replaces the files itself.
+    pub is_colocated: bool,
+}
+
+impl CertificateRotator<'_> {
+    /// Renews a certificate before each expiry and passes the new one to `install`, which is also called when the
+    /// CAs change. Returns only on a fatal error.
+    pub async fn rotate(
+        &self,
+        purpose: Purpose,
+        mut pem: String,
+        install: impl Fn(&str) -> Result<()>,
+    ) -> anyhow::Error {
+        // Renew at 70–90% of the lifetime, as upstream does, so that nodes that joined together spread their
+        // requests.
+        let percent = rand::random_range(70..=90);
+        let metrics = match purpose {
+            Purpose::Client => &CLIENT_METRICS,
+            Purpose::Serving => &SERVING_METRICS,
+        };
+        let failures = metrics.failures.with([]);
+        let (mut ca, mut retry_delay) = (self.ca.clone(), RETRY_DELAY);
+        loop {
+            let now = OffsetDateTime::now_utc().unix_timestamp();
+            let is_fresh = |pem: &str| {
+                self.is_from_signer(pem)
+                    && x509::validity(pem).is_ok_and(|validity| !is_due(&validity, percent, now))
+            };
+            let mut delay = CHECK_INTERVAL;
+            match x509::validity(&pem) {
+                Err(error) => return error,
+                Ok(validity) if validity.end <= now => {
+                    return anyhow!(
+                        "the node certificate has expired; delete the Node and restart the worker with a join token"
+                    );
+                }
+                Ok(_) if is_fresh(&pem) => retry_delay = RETRY_DELAY,
+                Ok(_) => match self.renew(purpose, is_fresh, &install).await {
+                    Ok(renewed) => pem = renewed,
+                    Err(error) => {
+                        let error = format!("{error:#}");
+                        failures.inc();
+                        tracing::warn!(error, ?purpose, "failed to renew node certificate; will retry");
+                        (delay, retry_delay) = (retry_delay, (retry_delay * 2).min(CHECK_INTERVAL));
+                    }
+                },
+            }
+            let expiry = x509::validity(&pem).map_or(0, |validity| validity.end);
+            let _scrape_hook = client::metrics::before_scrape(move || {
+                metrics.ttl.with([]).set((expiry - OffsetDateTime::now_utc().unix_timestamp()) as f64);
+            });
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                Ok(()) = ca.changed() => {
+                    if let Err(error) = install(&pem) {
+                        return error;
+                    }
+                }
+            }
+        }
+    }
+
+    fn is_from_signer(&self, pem: &str) -> bool {
+        x509::is_issued_by(pem, &self.ca.borrow())
+    }
+
+    async fn renew(
+        &self,
+        purpose: Purpose,
+        is_fresh: impl Fn(&str) -> bool,
+        install: impl Fn(&str) -> Result<()>,
+    ) -> Result<String> {
+        // The end of a CA rotation takes the serving certificate as proof that both have been renewed.
+        if matches!(purpose, Purpose::Serving) {
+            let deadline = tokio::time::Instant::now() + SIGNING_WAIT;
+            while !self.is_from_signer(&NodeCertificates::read(self.dir)?.client) {
+                ensure!(
+                    tokio::time::Instant::now() < deadline,
+                    "the client certificate must be renewed first"
+                );
+                tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
+            }
+        }
+        let path = self.dir.join(purpose.file());
+        if let Some(replaced) = files::read_to_string(&path).ok().filter(|saved| is_fresh(saved)) {
+            install(&replaced)?;
+            return Ok(replaced);
+        }
+        ensure!(!self.is_colocated, "this node's master has not reissued {} yet", path.display());
+        let pem = self.request(purpose).await?.pem();
+        ensure!(self.is_from_signer(&pem), "the masters have not all switched to the new CA yet");
+        install(&pem)?;
+        files::write_secret(&path, pem.as_bytes())?;
+        tracing::info!(?purpose, "renewed node certificate");
+        Ok(pem)
+    }
+
+    /// Generates a key and obtains a certificate for it through a CSR.
+    async fn request(&self, purpose: Purpose) -> Result<CertKeyPair> {
+        let (signer, usage, dns_names) = match purpose {
+            Purpose::Client => ("kubernetes.io/kube-apiserver-client-kubelet", "client auth", Vec::new()),
+            Purpose::Serving => ("kubernetes.io/kubelet-serving", "server auth", vec![self.name.to_owned()]),
+        };
+        let subject = Subject {
+            common_name: format!("{}{}", auth::NODE_USER_PREFIX, self.name),
+            organization: Some(auth::NODES.to_owned()),
+            dns_names,
+            ..Subject::default()
+        };
+        let (key, request) = x509::certificate_request(&subject)?;
+        let request = CertificateSigningRequest {
+            metadata: ObjectMeta { generate_name: Some("csr-".to_owned()), ..ObjectMeta::default() },
+            spec: CertificateSigningRequestSpec {
+                request: ByteString(request.into_bytes()),
+                signer_name: signer.to_owned(),
+                usages: Some(vec!["digital signature".to_owned(), usage.to_owned()]),
+                ..CertificateSigningRequestSpec::default()
+            },
+            status: None,
+        };
+        let requests: Api<CertificateSigningRequest> = Api::all(self.client.clone());
+        let created = requests.create(&PostParams::default(), &request).await?;
+        let name = created.metadata.name.unwrap_or_default();
+        let signed = tokio::time::timeout(SIGNING_WAIT, signed(&requests, &name)).await;
+        let cert = signed.with_context(|| {
+            format!("timed out waiting for CertificateSigningRequest {name} to be approved")
+        })??;
+        Ok(CertKeyPair { cert, key })
+    }
+}
+
+/// Polls a CSR until it is signed, denied or failed.
+async fn signed(requests: &Api<CertificateSigningRequest>, name: &str) -> Result<String> {
+    loop {
+        let status = requests.get(name).await?.status.unwrap_or_default();
+        if let Some(ByteString(pem)) = status.certificate {
+            return Ok(String::from_utf8(pem)?);
+        }
+        let mut conditions = status.conditions.into_iter().flatten();
+        if let Some(failure) = conditions.find(|it| matches!(it.type_.as_str(), "Denied" | "Failed")) {
+            let message = failure.message.unwrap_or_default();
+            bail!("the CertificateSigningRequest {name} is {}: {message}", failure.type_);
+        }
+        tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::x509::{CertificateAuthority, LEAF_LIFETIME};
+
+    #[test]
+    fn join_certificate_is_saved_for_client_and_serving_use() -> Result<()> {
+        let tmp = tempfile::tempdir()?;
+        let (dir, now) = (tmp.path(), OffsetDateTime::UNIX_EPOCH);
+        assert!(NodeCertificates::read(dir).is_err());
+        let ca = CertificateAuthority::load_or_create(dir, "ca", "test", now)?;
+        let pair = ca.issue(&Subject::default(), LEAF_LIFETIME, now)?;
+        // The file layout of earlier releases.
+        x509::write_pair(dir, "node", &pair)?;
+        let old = NodeCertificates::read(dir)?;
+        let saved = NodeCertificates::joined(dir, &pair)?;
+        let read = NodeCertificates::read(dir)?;
+        assert_eq!([&old.client, &old.serving, &read.client, &read.serving], [&saved.client; 4]);
+        assert!(read.are_valid(now) && read.are_valid(now + LEAF_LIFETIME - time::Duration::SECOND));
+        assert!(!read.are_valid(now + LEAF_LIFETIME));
+        Ok(())
+    }
+}

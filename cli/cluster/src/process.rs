@@ -1,0 +1,66 @@
+//! Helpers for the current process: its executable, re-exec, resource limits and tokio runtime.
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The target `RLIMIT_NOFILE`. It exceeds the combined connection limits of all servers in one process.
+const OPEN_FILES_MAX: u64 = 65_536;
+
+/// Returns a raised open file limit, or `None` if the current one is sufficient or already at the hard limit.
+/// The common default of 1024 is below a master's connection limit.
+fn raised_file_limit(now: Rlimit) -> Option<Rlimit> {
+    let wanted = now.maximum.map_or(OPEN_FILES_MAX, |maximum| maximum.min(OPEN_FILES_MAX));
+    (now.current? < wanted).then_some(Rlimit { current: Some(wanted), ..now })
+}
+
+/// Builds a single-threaded runtime for a client command.
+pub fn current_thread_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
+/// Raises the soft `RLIMIT_NOFILE` toward [`OPEN_FILES_MAX`].
+pub fn raise_open_file_limit() {
+    if let Some(limit) = raised_file_limit(getrlimit(Resource::Nofile)) {
+        // On failure the old limit stays, which is enough for a small cluster.
+        let _ = setrlimit(Resource::Nofile, limit);
+    }
+}
+
+/// Returns the hostname in lower case, which is the default name of a master or a node.
+pub fn hostname() -> anyhow::Result<String> {
+    Ok(crate::files::read_to_string("/proc/sys/kernel/hostname".as_ref())?.trim().to_lowercase())
+}
+
+/// Returns a path to the running executable that works even if the file was deleted or replaced.
+pub fn current_executable() -> PathBuf {
+    let file = std::env::current_exe().ok().filter(|file| file.exists());
+    file.unwrap_or_else(|| PathBuf::from("/proc/self/exe"))
+}
+
+/// Re-executes this binary with the same arguments. The PID stays the same, so a supervisor sees no exit.
+/// Returns only on failure.
+pub fn reexec() -> anyhow::Error {
+    let error = std::process::Command::new(current_executable()).args(std::env::args_os().skip(1)).exec();
+    anyhow::Error::new(error).context("failed to re-exec")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_file_limit_is_raised_up_to_the_hard_limit() {
+        let check = |current, maximum, expected: Option<u64>| {
+            let more = raised_file_limit(Rlimit { current, maximum });
+            assert_eq!(more, expected.map(|current| Rlimit { current: Some(current), maximum }));
+        };
+        check(Some(1024), Some(524_288), Some(OPEN_FILES_MAX));
+        check(Some(1024), None, Some(OPEN_FILES_MAX));
+        check(Some(1024), Some(4096), Some(4096));
+        check(Some(4096), Some(4096), None);
+        check(Some(1_000_000), Some(1_000_000), None);
+        check(None, None, None);
+    }
+}

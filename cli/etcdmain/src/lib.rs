@@ -1,0 +1,11 @@
+//! `xebec store`: a store member on its own, configured and served like etcd. The etcd counterpart is
+//! `server/etcdmain`.
+//!
+//! # Invariants
+//! - A flag or variable of etcd that restricts access or locates data either takes effect or is rejected.
+//! - The store is used only through the `store` crate.
+
+mod etcd_flags;
+mod serve;
+
+pub use serve::{StoreArgs, run};

@@ -1,0 +1,442 @@
+//! Runs a member that serves the etcd v3 API.
+//!
+//! Flags that mean the same as in etcd have the same names, so an existing unit file needs few changes.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+use clap::{ArgAction, Args, ValueEnum};
+use cluster::flags::timeouts::TimeoutArgs;
+use cluster::pki::dynamic_certificate::etcd_tls;
+use cluster::pki::peer_tls;
+use cluster::{process, systemd};
+use store::backup::RestoredState;
+use store::etcd::{self, EtcdServer, Limits, Listen, TlsSource};
+use store::{Bootstrap, Builder, Cluster, Exit, PeerTls, Store};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::etcd_flags::{self, CompactionMode, IgnoredFlags, Url};
+
+/// Flags of a store member. They are named after etcd's and read the same environment variables.
+#[derive(Args, Clone, Debug)]
+pub struct StoreArgs {
+    /// Name of this member.
+    #[arg(long, env = "ETCD_NAME", default_value = "default")]
+    pub name: String,
+    /// Data directory [default: NAME.xebec].
+    #[arg(long, env = "ETCD_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// URLs to listen on for client traffic.
+    #[arg(
+        long,
+        env = "ETCD_LISTEN_CLIENT_URLS",
+        value_delimiter = ',',
+        default_value = "http://localhost:2379"
+    )]
+    listen_client_urls: Vec<String>,
+    /// Additional URLs that serve only /health and /metrics, without authentication (e.g. http://0.0.0.0:2381).
+    #[arg(long, env = "ETCD_LISTEN_METRICS_URLS", value_delimiter = ',')]
+    listen_metrics_urls: Vec<String>,
+    /// Client URLs to advertise to the cluster.
+    #[arg(
+        long,
+        env = "ETCD_ADVERTISE_CLIENT_URLS",
+        value_delimiter = ',',
+        default_value = "http://localhost:2379"
+    )]
+    advertise_client_urls: Vec<String>,
+    /// URLs to listen on for peer traffic.
+    #[arg(
+        long,
+        env = "ETCD_LISTEN_PEER_URLS",
+        value_delimiter = ',',
+        default_value = "http://localhost:2380"
+    )]
+    listen_peer_urls: Vec<String>,
+    /// Peer URLs to advertise to the cluster.
+    #[arg(
+        long,
+        env = "ETCD_INITIAL_ADVERTISE_PEER_URLS",
+        value_delimiter = ',',
+        default_value = "http://localhost:2380"
+    )]
+    initial_advertise_peer_urls: Vec<String>,
+    /// Initial members of the cluster, as NAME=URL,NAME=URL [default: this member only].
+    #[arg(long, env = "ETCD_INITIAL_CLUSTER")]
+    initial_cluster: Option<String>,
+    /// Whether to create a new cluster or join an existing one.
+    #[arg(long, env = "ETCD_INITIAL_CLUSTER_STATE", value_enum, default_value = "new")]
+    initial_cluster_state: ClusterState,
+    /// Token that distinguishes clusters whose members have the same addresses.
+    #[arg(long, env = "ETCD_INITIAL_CLUSTER_TOKEN", default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+    /// Server certificate for client connections.
+    #[arg(long, env = "ETCD_CERT_FILE")]
+    cert_file: Option<PathBuf>,
+    /// Key of --cert-file.
+    #[arg(long, env = "ETCD_KEY_FILE")]
+    key_file: Option<PathBuf>,
+    /// Require a client certificate. Its common name is the user, unless the request carries an auth token.
+    #[arg(long, env = "ETCD_CLIENT_CERT_AUTH", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]
+    client_cert_auth: bool,
+    /// CA bundle used to verify client certificates.
+    #[arg(long, env = "ETCD_TRUSTED_CA_FILE")]
+    trusted_ca_file: Option<PathBuf>,
+    /// Certificate for peer connections.
+    #[arg(long, env = "ETCD_PEER_CERT_FILE")]
+    peer_cert_file: Option<PathBuf>,
+    /// Key of --peer-cert-file.
+    #[arg(long, env = "ETCD_PEER_KEY_FILE")]
+    peer_key_file: Option<PathBuf>,
+    /// Require peer certificates. Always enabled for https peer URLs.
+    #[arg(long, env = "ETCD_PEER_CLIENT_CERT_AUTH", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]
+    peer_client_cert_auth: bool,
+    /// CA bundle used to verify peer certificates.
+    #[arg(long, env = "ETCD_PEER_TRUSTED_CA_FILE")]
+    peer_trusted_ca_file: Option<PathBuf>,
+    /// Size in bytes of keys and values, including history, above which writes are rejected; 0 means 2 GiB.
+    #[arg(long, env = "ETCD_QUOTA_BACKEND_BYTES", default_value_t = 0)]
+    quota_backend_bytes: u64,
+    /// Maximum request size in bytes.
+    #[arg(long, env = "ETCD_MAX_REQUEST_BYTES", default_value_t = Limits::default().request_bytes_max)]
+    max_request_bytes: usize,
+    /// Maximum number of operations in a transaction.
+    #[arg(long, env = "ETCD_MAX_TXN_OPS", default_value_t = Limits::default().txn_ops_max)]
+    max_txn_ops: usize,
+    /// Lifetime of an unused auth token in seconds.
+    #[arg(long, env = "ETCD_AUTH_TOKEN_TTL", default_value_t = 300)]
+    auth_token_ttl: u64,
+    /// Interval between progress notifications on watches that request them.
+    #[arg(long, env = "ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", alias = "experimental-watch-progress-notify-interval", value_name = "DURATION", default_value = "10m", value_parser = etcd_flags::seconds)]
+    watch_progress_notify_interval: Duration,
+    /// History to retain: hours, a duration such as 5m, or a number of revisions, depending on
+    /// --auto-compaction-mode. 0 disables auto-compaction [default: at least 10 minutes, and up to an hour
+    /// within 512 MiB].
+    #[arg(long, env = "ETCD_AUTO_COMPACTION_RETENTION")]
+    auto_compaction_retention: Option<String>,
+    /// Unit of --auto-compaction-retention.
+    #[arg(long, env = "ETCD_AUTO_COMPACTION_MODE", value_enum, default_value = "periodic")]
+    auto_compaction_mode: CompactionMode,
+    /// Number of writes that triggers a snapshot. Large stores take snapshots less often.
+    #[arg(long, env = "ETCD_SNAPSHOT_COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    snapshot_count: Option<u64>,
+    /// Number of log entries to keep after a snapshot, so that slow followers can catch up.
+    #[arg(long)]
+    snapshot_catchup_entries: Option<u64>,
+    /// Highest feature level to enable. Use the previous release's level to keep a rollback possible
+    /// [default: the highest level of this release].
+    #[arg(long)]
+    feature_level: Option<u32>,
+    /// Number of threads that serve requests. One thread uses the least CPU per request; more threads increase
+    /// throughput if there are idle cores.
+    #[arg(long)]
+    worker_threads: Option<usize>,
+    #[command(flatten)]
+    timeouts: TimeoutArgs,
+    #[command(flatten)]
+    ignored_flags: IgnoredFlags,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum ClusterState {
+    /// Create a new cluster together with the other initial members.
+    New,
+    /// Join a running cluster.
+    Existing,
+}
+
+impl StoreArgs {
+    /// Writes a restored state to the data directory of the member that these flags describe.
+    pub async fn restore(&self, state: &RestoredState) -> Result<()> {
+        Ok(Store::builder(self.data_dir()).cluster(self.initial_cluster()?).restore(state).await?)
+    }
+
+    fn data_dir(&self) -> PathBuf {
+        self.data_dir.clone().unwrap_or_else(|| PathBuf::from(format!("{}.xebec", self.name)))
+    }
+
+    /// Parses `--initial-cluster` and the flags that go with it.
+    fn cluster(&self) -> Result<Cluster> {
+        let own_urls = self.initial_advertise_peer_urls.iter().map(|url| format!("{}={url}", self.name));
+        let list = self.initial_cluster.clone().unwrap_or_else(|| own_urls.collect::<Vec<_>>().join(","));
+        let mut members = Vec::new();
+        for entry in list.split(',') {
+            let (name, url) =
+                entry.trim().split_once('=').with_context(|| format!("{entry:?} is not NAME=URL"))?;
+            members.push((name, Url::parse(url)?.authority));
+        }
+        let bootstrap = match self.initial_cluster_state {
+            ClusterState::New => Bootstrap::NewCluster,
+            ClusterState::Existing => Bootstrap::Join,
+        };
+        let cluster = Cluster::new(&self.name, members)
+            .token(&self.initial_cluster_token)
+            .client_url(self.advertise_client_urls.join(","))
+            .bootstrap(bootstrap);
+        ensure!(
+            cluster.peer_address().is_some(),
+            "--initial-cluster does not include this member, {:?}",
+            self.name
+        );
+        Ok(cluster)
+    }
+
+    /// Like [`StoreArgs::cluster`], but also checks the list against `--initial-advertise-peer-urls`, which only
+    /// matters for a member with no data.
+    fn initial_cluster(&self) -> Result<Cluster> {
+        let cluster = self.cluster()?;
+        let listed = cluster.peer_address().unwrap_or_default();
+        let advertised = Url::parse_all(&self.initial_advertise_peer_urls)?;
+        ensure!(
+            advertised.iter().any(|url| listed.split(',').any(|address| address == url.authority)),
+            "--initial-cluster has {listed} for {:?}, but --initial-advertise-peer-urls has {}",
+            self.name,
+            self.initial_advertise_peer_urls.join(",")
+        );
+        Ok(cluster)
+    }
+
+    async fn builder(&self) -> Result<Builder> {
+        let urls = Url::parse_all(&self.listen_peer_urls)?;
+        let tls = urls.first().context("--listen-peer-urls must not be empty")?.tls;
+        ensure!(urls.iter().all(|url| url.tls == tls), "--listen-peer-urls has both http and https");
+        let builder = self.timeouts.apply(Store::builder(self.data_dir()))?;
+        let mut builder =
+            if tls { builder.peer_tls(self.peer_tls()?) } else { builder.insecure_loopback_peers() };
+        let cluster = if builder.has_data().await? { self.cluster()? } else { self.initial_cluster()? };
+        builder = builder.cluster(cluster);
+        for url in &urls {
+            builder = builder.listen_peers(url.resolve().await?);
+        }
+        if self.quota_backend_bytes > 0 {
+            builder = builder.quota_bytes(self.quota_backend_bytes);
+        }
+        if let Some(count) = self.snapshot_count {
+            builder = builder.snapshot_count(count);
+        }
+        if let Some(count) = self.snapshot_catchup_entries {
+            builder = builder.snapshot_catchup_entries(count);
+        }
+        if let Some(level) = self.feature_level {
+            builder = builder.feature_level(level);
+        }
+        if let Some(retention) = &self.auto_compaction_retention {
+            builder = builder.auto_compaction(etcd_flags::retention(self.auto_compaction_mode, retention)?);
+        }
+        Ok(builder)
+    }
+
+    fn peer_tls(&self) -> Result<PeerTls> {
+        peer_tls::from_files(
+            tls_file(self.peer_trusted_ca_file.as_deref(), "--peer-trusted-ca-file")?,
+            tls_file(self.peer_cert_file.as_deref(), "--peer-cert-file")?,
+            tls_file(self.peer_key_file.as_deref(), "--peer-key-file")?,
+        )
+    }
+
+    fn client_tls(&self) -> Result<TlsSource> {
+        let certificate = tls_file(self.cert_file.as_deref(), "--cert-file")?;
+        let key = tls_file(self.key_file.as_deref(), "--key-file")?;
+        // As in etcd, setting a client CA implies --client-cert-auth.
+        let verify_clients = self.client_cert_auth || self.trusted_ca_file.is_some();
+        let ca = verify_clients.then(|| tls_file(self.trusted_ca_file.as_deref(), "--trusted-ca-file"));
+        etcd_tls(certificate, key, ca.transpose()?)
+            .context("failed to load --cert-file, --key-file or --trusted-ca-file")
+    }
+}
+
+/// Returns the value of `flag`, which must name a readable file.
+fn tls_file<'a>(path: Option<&'a Path>, flag: &str) -> Result<&'a Path> {
+    let path = path.with_context(|| format!("{flag} is required for an https URL"))?;
+    std::fs::File::open(path).with_context(|| format!("failed to read {} ({flag})", path.display()))?;
+    Ok(path)
+}
+
+/// Runs `xebec store` without a subcommand.
+pub fn run(args: &StoreArgs) -> Result<()> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let runtime = match args.worker_threads.unwrap_or((cores / 2).clamp(1, 4)) {
+        0 | 1 => tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+        threads => {
+            tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?
+        }
+    };
+    runtime.block_on(serve(args))
+}
+
+async fn serve(args: &StoreArgs) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    etcd_flags::reject_unsupported_env(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))?;
+    args.ignored_flags.report();
+    let store = args.builder().await?.start().await.map_err(|error| explain(args, error))?;
+    let server = start_etcd_api(args, &store).await?;
+    tracing::info!(
+        member = args.name,
+        id = format!("{:x}", store.member().id.0),
+        cluster = store.cluster_id().trim_start_matches('0'),
+        clients = store.member().client_url,
+        "store is serving"
+    );
+    let exit = tokio::select! {
+        _ = terminate.recv() => None,
+        _ = interrupt.recv() => None,
+        exit = notify_and_wait(&store) => Some(exit),
+    };
+    server.shutdown().await;
+    store.shutdown().await;
+    match exit {
+        None => Ok(()),
+        Some(Exit::RestartRequested) => Err(process::reexec()),
+        Some(Exit::Failed(reason)) => bail!("the store of {} stopped: {reason}", args.name),
+    }
+}
+
+/// Reports readiness to systemd once the cluster has a leader, as etcd does, and waits until the member exits.
+async fn notify_and_wait(store: &Store) -> Exit {
+    if store.ready().await.is_ok() {
+        systemd::notify_ready();
+    }
+    store.wait().await
+}
+
+/// Adds the operator's next step to a startup error.
+fn explain(args: &StoreArgs, error: store::Error) -> Error {
+    match error {
+        store::Error::WipedMember { id, .. } => anyhow!(
+            "{error}; remove it from the cluster (member remove {:x}), add it again, and start it with \
+             --initial-cluster-state existing",
+            id.0
+        ),
+        store::Error::EtcdDataDir(_) => anyhow!(
+            "{error}; take one with `etcdctl snapshot save`, then run `xebec snapshot restore FILE` with a new \
+             --data-dir"
+        ),
+        store::Error::Replica(_) | store::Error::Io { .. } => Error::new(error).context(format!(
+            "{} cannot start on the data directory {}",
+            args.name,
+            args.data_dir().display()
+        )),
+        error => error.into(),
+    }
+}
+
+async fn start_etcd_api(args: &StoreArgs, store: &Store) -> Result<EtcdServer> {
+    let mut listen = Vec::new();
+    for url in Url::parse_all(&args.listen_client_urls)? {
+        let tls = url.tls.then(|| args.client_tls()).transpose()?;
+        listen.push(Listen { address: url.resolve().await?, tls, metrics_only: false });
+    }
+    for url in Url::parse_all(&args.listen_metrics_urls)? {
+        let tls = url.tls.then(|| args.client_tls()).transpose()?;
+        listen.push(Listen { address: url.lookup().await?, tls, metrics_only: true });
+    }
+    let limits = Limits {
+        request_bytes_max: args.max_request_bytes,
+        txn_ops_max: args.max_txn_ops,
+        token_ttl: Duration::from_secs(args.auth_token_ttl),
+        progress_interval: args.watch_progress_notify_interval.max(Duration::from_millis(100)),
+        ..Limits::default()
+    };
+    Ok(etcd::serve(store, listen, limits).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    const CLUSTER: &str = "a=http://127.0.0.1:1,b=http://127.0.0.1:2,c=http://127.0.0.1:3";
+
+    #[derive(Parser)]
+    struct TestCli {
+        #[command(flatten)]
+        args: StoreArgs,
+    }
+
+    fn args(flags: &[&str]) -> Result<StoreArgs> {
+        Ok(TestCli::try_parse_from([&["store"], flags].concat())?.args)
+    }
+
+    fn cluster(flags: &[&str]) -> Result<Cluster> {
+        args(flags)?.initial_cluster()
+    }
+
+    #[tokio::test]
+    async fn etcd_data_directory_is_rejected_with_migration_steps() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        std::fs::create_dir_all(dir.path().join("member/snap"))?;
+        let args = args(&["--data-dir", &dir.path().to_string_lossy()])?;
+        let error = explain(&args, args.builder().await?.start().await.expect_err("etcd's data directory"));
+        assert!(error.to_string().contains("xebec snapshot restore"), "{error}");
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn timeout_flags_take_effect_or_are_rejected() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let start = async |flags: &[&str]| {
+            let store = args(flags)?.timeouts.apply(Store::builder(dir.path()))?.start().await?;
+            let millis = store.status().election_millis;
+            store.shutdown().await;
+            anyhow::Ok(millis)
+        };
+        assert_eq!(start(&["--election-timeout", "1500", "--heartbeat-interval", "150"]).await?, 1500);
+        let error =
+            start(&["--election-timeout=400", "--heartbeat-interval=100"]).await.expect_err("too close");
+        assert!(format!("{error:#}").contains("a fifth of the election timeout"), "{error:#}");
+        Ok(())
+    }
+
+    #[test]
+    fn member_keeps_all_of_its_peer_urls() -> Result<()> {
+        let urls = "http://127.0.0.1:1,http://127.0.0.1:4";
+        let alone = cluster(&["--initial-advertise-peer-urls", urls])?;
+        assert_eq!(alone.peer_address(), Some("127.0.0.1:1,127.0.0.1:4"));
+        let list = format!("{CLUSTER},a=http://127.0.0.1:4");
+        let one_of_three =
+            cluster(&["--name", "a", "--initial-advertise-peer-urls", urls, "--initial-cluster", &list])?;
+        assert_eq!(one_of_three.peer_address(), alone.peer_address());
+        Ok(())
+    }
+
+    #[test]
+    fn contradictory_flags_are_rejected() {
+        let error = cluster(&["--name", "d", "--initial-cluster", CLUSTER]).expect_err("unknown name");
+        assert!(error.to_string().contains("does not include this member, \"d\""), "{error}");
+        let error = cluster(&["--name", "a", "--initial-cluster", CLUSTER]).expect_err("different URL");
+        assert!(error.to_string().contains("--initial-advertise-peer-urls"), "{error}");
+        assert!(cluster(&["--initial-advertise-peer-urls", "127.0.0.1:1"]).is_err());
+    }
+
+    #[test]
+    fn kubeadm_etcd_flags_are_accepted() {
+        let args = args(&[
+            "--advertise-client-urls=https://10.0.0.1:2379",
+            "--cert-file=/etc/kubernetes/pki/etcd/server.crt",
+            "--client-cert-auth=true",
+            "--data-dir=/var/lib/etcd",
+            "--experimental-initial-corrupt-check=true",
+            "--experimental-watch-progress-notify-interval=5s",
+            "--initial-advertise-peer-urls=https://10.0.0.1:2380",
+            "--initial-cluster=a=https://10.0.0.1:2380",
+            "--key-file=/etc/kubernetes/pki/etcd/server.key",
+            "--listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379",
+            "--listen-metrics-urls=http://127.0.0.1:2381",
+            "--listen-peer-urls=https://10.0.0.1:2380",
+            "--name=a",
+            "--peer-cert-file=/etc/kubernetes/pki/etcd/peer.crt",
+            "--peer-client-cert-auth=true",
+            "--peer-key-file=/etc/kubernetes/pki/etcd/peer.key",
+            "--peer-trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt",
+            "--snapshot-count=10000",
+            "--trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt",
+        ]);
+        let args = args.expect("valid flags");
+        assert!(args.client_cert_auth && args.peer_client_cert_auth);
+        assert_eq!(args.watch_progress_notify_interval, Duration::from_secs(5));
+        assert_eq!(args.initial_cluster().expect("valid flags").peer_address(), Some("10.0.0.1:2380"));
+    }
+}

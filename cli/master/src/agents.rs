@@ -1,0 +1,198 @@
+//! Runs the scheduler and the controllers of a master in a supervised child process, so that their failure costs
+//! neither a Raft vote nor an API server (ADR 8). The store's leader lease replaces the leader election of
+//! kube-scheduler and kube-controller-manager.
+
+pub(crate) mod child;
+mod gateway;
+mod metrics;
+mod protocol;
+mod supervisor;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use apiserver::ApiServer;
+use client::HeldLease;
+use client::quarantine::Strikes;
+use cluster::bootstrap::multi_host;
+use cluster::networking::API_PORT;
+use cluster::pki::cluster_cas::api_bundle;
+use controllers::kubernetes_service;
+use gateway::Gateway;
+use metrics::ControllerMetrics;
+use store::{Member, StoreHandle};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::join_endpoint::master_names;
+use crate::loopback::Loopback;
+use crate::{events, readiness};
+pub(crate) use protocol::Settings;
+use protocol::View;
+use supervisor::Supervisor;
+
+/// The interval at which a master without the leader lease rechecks it, in addition to change notifications.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The lowest default memory limit of the controller process.
+const DEFAULT_MEMORY_LIMIT_MIN: u64 = 512 << 20;
+
+/// Returns the default memory limit of the controller process: a quarter of the host's memory.
+pub(crate) fn default_memory_limit() -> u64 {
+    (supervisor::proc_bytes("/proc/meminfo", "MemTotal:").unwrap_or(0) / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
+}
+
+/// The scheduler and controllers. Every master keeps their informer caches warm, but they only act on the
+/// master that holds the leader lease.
+pub(crate) struct Agents {
+    tasks: JoinSet<()>,
+    supervisor: Supervisor,
+}
+
+impl Agents {
+    /// Starts the master's own tasks on the current runtime, which will also serve the controller process.
+    pub(crate) fn start(settings: Settings, server: &ApiServer, store: StoreHandle) -> Result<Agents> {
+        let config = &settings.master;
+        let mut tasks = JoinSet::new();
+        let (sender, lease) = watch::channel(None);
+        let leader = store.clone();
+        tasks.spawn(follow_lease(move || held_lease(&leader), store.leader_lease_changes(), sender));
+        tasks.spawn(multi_host::sync_master_list(config.pki.clone(), store.clone()));
+        tasks.spawn(multi_host::renew_admin_periodically(config.pki.clone()));
+
+        let (found, live) = watch::channel(BTreeSet::new());
+        let members = store.clone();
+        // Only the lease holder publishes the endpoints, so the other masters do not probe.
+        let masters = move || match held_lease(&members) {
+            Some(_) => endpoints(members.status().members.iter().map(|(member, _)| member)),
+            None => Vec::new(),
+        };
+        let ca_bundle = Arc::new(api_bundle(&config.pki)?);
+        let trusted = ca_bundle.clone();
+        let is_ready = move |master| readiness::is_ready(master, trusted.current());
+        tasks.spawn(kubernetes_service::probe_masters(masters, is_ready, found));
+
+        let view = watch::Sender::new(View::default());
+        tasks.spawn(events::record(Loopback::new(server), store.clone(), live.clone()));
+        tasks.spawn(update_view(store.clone(), config.tls_sans.clone(), lease, live, view.clone()));
+        let (report, reports) = watch::channel(String::new());
+        server.add_metrics(Arc::new(ControllerMetrics { view: view.clone(), reports }));
+        let (gateway, runtime) = (Gateway::new(server, view.subscribe(), report), Handle::current());
+        let supervisor = Supervisor {
+            settings,
+            ca_bundle,
+            store,
+            gateway,
+            runtime,
+            view,
+            strikes: Strikes::default(),
+            child: None,
+        };
+        Ok(Agents { tasks, supervisor })
+    }
+
+    /// Keeps the controller process running. Must be polled on the main thread.
+    pub(crate) async fn supervise(&mut self) -> Infallible {
+        self.supervisor.run().await
+    }
+
+    pub(crate) async fn stop(mut self) {
+        self.supervisor.kill().await;
+        self.tasks.shutdown().await;
+    }
+}
+
+/// Returns the masters' API endpoints that pods can reach, which excludes loopback addresses.
+fn endpoints<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<SocketAddrV4> {
+    let urls = members.filter_map(|member| member.client_url.parse::<http::Uri>().ok());
+    let addresses = urls.filter_map(|url| url.host()?.parse::<Ipv4Addr>().ok());
+    addresses.filter(|ip| !ip.is_loopback()).map(|ip| SocketAddrV4::new(ip, API_PORT)).collect()
+}
+
+/// Returns the leader lease if this member holds it.
+fn held_lease(store: &StoreHandle) -> Option<HeldLease> {
+    let lease = store.leader_lease().filter(|lease| lease.is_self && !lease.remaining.is_zero())?;
+    Some(HeldLease { term: lease.term.0, since_resource_version: lease.since_revision.0 })
+}
+
+/// Publishes on `sender` whether this member holds the leader lease. Returns when `changes` is closed.
+async fn follow_lease(
+    current_lease: impl Fn() -> Option<HeldLease>,
+    mut changes: watch::Receiver<u64>,
+    sender: watch::Sender<Option<HeldLease>>,
+) {
+    loop {
+        let held = current_lease();
+        sender.send_if_modified(|now| std::mem::replace(now, held) != held);
+        let is_closed = match held {
+            Some(_) => changes.changed().await.is_err(),
+            // The lease can lapse and be renewed too quickly to be signaled. Without polling, no master would
+            // act for the rest of the term.
+            None => matches!(tokio::time::timeout(LEASE_POLL_INTERVAL, changes.changed()).await, Ok(Err(_))),
+        };
+        if is_closed {
+            return;
+        }
+    }
+}
+
+/// Keeps `view` up to date and logs changes of the leader lease. Returns when a source is closed.
+async fn update_view(
+    store: StoreHandle,
+    tls_sans: Vec<String>,
+    mut lease: watch::Receiver<Option<HeldLease>>,
+    mut ready: watch::Receiver<BTreeSet<Ipv4Addr>>,
+    view: watch::Sender<View>,
+) {
+    let mut previous_term = None;
+    loop {
+        let held = *lease.borrow_and_update();
+        let term = held.map(|held| held.term);
+        match (std::mem::replace(&mut previous_term, term), term) {
+            (previous, Some(term)) if previous != Some(term) => tracing::info!(term, "leader lease acquired"),
+            (Some(term), None) => tracing::info!(term, "leader lease lost"),
+            _ => {}
+        }
+        let (ready_masters, master_names) =
+            (ready.borrow_and_update().clone(), master_names(&store, &tls_sans));
+        view.send_modify(|view| {
+            view.lease = held.map(|held| (held.term, held.since_resource_version));
+            (view.ready_masters, view.master_names) = (ready_masters, master_names);
+        });
+        let changed = tokio::select! {
+            changed = lease.changed() => changed,
+            changed = ready.changed() => changed,
+            // Membership changes are not signaled.
+            () = tokio::time::sleep(LEASE_POLL_INTERVAL) => Ok(()),
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn briefly_lapsed_leader_lease_is_noticed_by_polling() {
+        let (signal, changes) = watch::channel(0);
+        let (sender, mut lease) = watch::channel(None);
+        let has_polled = AtomicBool::new(false);
+        let held = HeldLease { term: 3, since_resource_version: 7 };
+        let current_lease = move || has_polled.swap(true, Ordering::Relaxed).then_some(held);
+        let task = tokio::spawn(follow_lease(current_lease, changes, sender));
+        let acquired = tokio::time::timeout(Duration::from_secs(60), lease.wait_for(Option::is_some)).await;
+        assert!(matches!(acquired, Ok(Ok(_))), "the renewed lease was not noticed");
+        drop(acquired);
+        drop(signal);
+        task.await.expect("the task exits when the store stops");
+    }
+}

@@ -1,0 +1,212 @@
+//! The controller process: the scheduler and all controllers on one thread. The upstream counterparts are
+//! kube-scheduler and kube-controller-manager.
+
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, bail};
+use client::kube::Client;
+use client::kube::client::Body;
+use client::metrics::{self, Gauge, Metric};
+use client::{HeldLease, Informers, quarantine};
+use cluster::components::{CloudProvider, Component};
+use cluster::files;
+use cluster::networking::{API_PORT, NODE_CIDR_PREFIX};
+use cluster::pki::x509::CertificateAuthority;
+use cluster::process::current_thread_runtime;
+use controllers::ControllersConfig;
+use controllers::certificates::CertificateController;
+use controllers::cloud::builtin::Builtin;
+use controllers::cloud::provider::Provider;
+use controllers::kubernetes_service::KubernetesServiceController;
+use http::uri::{Authority, Scheme};
+use http::{Request, Uri};
+use http_body_util::BodyExt;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use rustix::process::{
+    Resource, Rlimit, Signal, set_parent_process_death_signal, setpriority_process, setrlimit,
+};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tower::BoxError;
+
+use super::protocol::{self, Settings, View};
+use crate::csr_signer::CsrSigner;
+use crate::runtimes::AGENTS_PRIORITY;
+
+/// The address space that the allocator may reserve without using it.
+const RESERVED_BYTES: u64 = 2 << 30;
+
+static IS_LEADER: Metric<Gauge, 1> = Metric::new(
+    "leader_election_master_status",
+    "1 on the holder of the leader lease.",
+    ["name"],
+    Gauge::default,
+);
+
+/// Runs the controller process of the master that started it. Returns only on failure.
+pub fn run() -> Result<()> {
+    let settings = std::env::var(protocol::SETTINGS_VARIABLE).context("only a master starts this command")?;
+    let settings: Settings = serde_json::from_str(&settings)?;
+    confine(settings.memory_limit)?;
+    quarantine::set_journal(io::stdout().as_fd().try_clone_to_owned()?.into());
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    current_thread_runtime()?.block_on(serve(settings, socket))
+}
+
+/// Ties this process to its master and makes it the first to yield CPU and memory.
+fn confine(memory_limit: u64) -> Result<()> {
+    // If the master is already dead, the first heartbeat fails instead.
+    set_parent_process_death_signal(Some(Signal::KILL)).context("failed to set the parent death signal")?;
+    // The master enforces the limit by polling. This stops an allocation that is too fast for that.
+    let data = Some(memory_limit.saturating_mul(2).saturating_add(RESERVED_BYTES));
+    let results = [
+        (
+            "RLIMIT_DATA",
+            setrlimit(Resource::Data, Rlimit { current: data, maximum: data }).map_err(Into::into),
+        ),
+        ("priority", setpriority_process(None, AGENTS_PRIORITY).map_err(Into::into)),
+        ("name", nix::sys::prctl::set_name(c"xebec-control").map_err(Into::into)),
+        ("oom_score_adj", std::fs::write("/proc/self/oom_score_adj", "1000")),
+    ];
+    for (attribute, result) in results {
+        if let Err(error) = result {
+            tracing::debug!(attribute, %error, "failed to set process attribute");
+        }
+    }
+    Ok(())
+}
+
+async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
+    let (master, connection) = Builder::new(TokioExecutor::new())
+        .initial_stream_window_size(protocol::STREAM_WINDOW)
+        .initial_connection_window_size(protocol::CONNECTION_WINDOW)
+        .max_header_list_size(protocol::HEADER_BYTES_MAX)
+        .handshake(TokioIo::new(tokio::net::UnixStream::from_std(socket)?))
+        .await?;
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
+        if let Err(error) = connection.await {
+            tracing::warn!(%error, "connection to the master failed");
+        }
+    });
+    let (lease_sender, lease) = watch::channel(None);
+    let (names_sender, names) = watch::channel(Vec::new());
+    let (ready_sender, ready) = watch::channel(Default::default());
+
+    // Reads need no fence, and all agents share one set of informers.
+    let informers = Arc::new(Informers::new(api_client(&master, protocol::CONTROLLER_MANAGER, None)));
+    tasks.spawn(activate_informers(informers.clone(), lease.clone()));
+    let fenced = |component: &'static str| {
+        let master = master.clone();
+        Arc::new(move |held: HeldLease| api_client(&master, component, Some(held.term)))
+    };
+    let config = &settings.master;
+    let has_scheduler = config.components.has(Component::Scheduler);
+    if has_scheduler {
+        tasks.spawn(scheduler::run(scheduler::SchedulerConfig {
+            informers: informers.clone(),
+            client: fenced(protocol::SCHEDULER),
+            lease: lease.clone(),
+        }));
+    }
+    let controllers_config = ControllersConfig {
+        root_ca_pem: files::read_to_string(&config.pki.join("ca.crt"))?,
+        pod_cidr: config.networking.pod_cidr.clone(),
+        node_mask: NODE_CIDR_PREFIX,
+        service_cidr: config.networking.service_cidr.clone(),
+        node_monitor_grace: settings.node_monitor_grace,
+        member: config.member.name.clone(),
+        has_scheduler,
+    };
+    let mut all = controllers::all(&informers, controllers_config);
+    let signer = Arc::new(CsrSigner(CertificateAuthority::load(&config.pki, "ca")?));
+    all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
+    all.push(Arc::new(KubernetesServiceController::new(&informers, ready, API_PORT)));
+    let components = &config.components;
+    let provider = (components.cloud_provider == CloudProvider::Builtin).then(|| {
+        let pool = components.has(Component::LoadBalancer).then(|| components.load_balancer_pool.clone());
+        Arc::new(Builtin::new(&informers, pool)) as Arc<dyn Provider>
+    });
+    all.extend(controllers::cloud::controllers(&informers, provider));
+    tasks.spawn(controllers::run(all, fenced(protocol::CONTROLLER_MANAGER), lease));
+
+    let (scrapes_sender, scrapes) = watch::channel(0);
+    let apply = |view: View| {
+        for name in ["kube-controller-manager", "kube-scheduler"] {
+            IS_LEADER.with([name]).set(f64::from(view.lease.is_some()));
+        }
+        publish(&scrapes_sender, view.scrapes);
+        quarantine::set_aside(view.set_aside);
+        publish(&names_sender, view.master_names);
+        publish(&ready_sender, view.ready_masters);
+        let held = |(term, since_resource_version)| HeldLease { term, since_resource_version };
+        publish(&lease_sender, view.lease.map(held));
+    };
+    tokio::select! {
+        Err(error) = send_heartbeats(master.clone(), apply) => Err(error.context("lost the master")),
+        Err(error) = report_metrics(master.clone(), scrapes) => Err(error.context("lost the master")),
+        ended = tasks.join_next() => bail!("a task of the controller process ended: {ended:?}"),
+    }
+}
+
+fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    if *sender.borrow() != value {
+        sender.send_replace(value);
+    }
+}
+
+/// Sends heartbeats and passes each response to `apply`. It shares the controllers' thread, so the heartbeats
+/// stop when one of them spins or blocks.
+async fn send_heartbeats(mut master: SendRequest<Body>, apply: impl Fn(View)) -> Result<Infallible> {
+    let mut seen = serde_json::to_vec(&View::default())?;
+    loop {
+        let request = Request::post(format!("http://{}/", protocol::SUPERVISOR)).body(Body::from(seen))?;
+        seen = master.send_request(request).await?.into_body().collect().await?.to_bytes().into();
+        apply(serde_json::from_slice(&seen)?);
+    }
+}
+
+/// Sends this process's metrics to the master whenever `scrapes` changes.
+async fn report_metrics(
+    mut master: SendRequest<Body>,
+    mut scrapes: watch::Receiver<u64>,
+) -> Result<Infallible> {
+    loop {
+        scrapes.changed().await?;
+        let report = Body::from(metrics::encode().into_bytes());
+        master.send_request(Request::post(format!("http://{}/", protocol::METRICS)).body(report)?).await?;
+    }
+}
+
+/// Creates an API client with the identity of `component`.
+fn api_client(master: &SendRequest<Body>, component: &'static str, fence: Option<u64>) -> Client {
+    let master = master.clone();
+    let service = tower::service_fn(move |mut request: Request<Body>| {
+        let mut master = master.clone();
+        async move {
+            let mut uri = request.uri().clone().into_parts();
+            (uri.scheme, uri.authority) = (Some(Scheme::HTTP), Some(Authority::from_static(component)));
+            *request.uri_mut() = Uri::from_parts(uri)?;
+            Ok::<_, BoxError>(master.send_request(request).await?)
+        }
+    });
+    client::in_process::client(service, fence)
+}
+
+/// Activates the informer caches only while the master holds the leader lease, since nothing reads them
+/// otherwise. Returns when `lease` is closed.
+async fn activate_informers(informers: Arc<Informers>, mut lease: watch::Receiver<Option<HeldLease>>) {
+    loop {
+        let is_held = lease.borrow_and_update().is_some();
+        informers.set_active(is_held).await;
+        if lease.changed().await.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! What a master and its controller process exchange.
+//!
+//! The process's standard input is one end of a socket pair, over which it speaks HTTP/2 to the master. The pair
+//! has no address, so holding it is the credential. Standard output is the journal of [`client::quarantine`].
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use client::quarantine::Suspect;
+use cluster::bootstrap::master_config::MasterConfig;
+use serde::{Deserialize, Serialize};
+
+/// The environment variable that holds the [`Settings`] as JSON.
+pub(super) const SETTINGS_VARIABLE: &str = "XEBEC_CONTROLLER_SETTINGS";
+/// The authority of API requests by the scheduler.
+pub(super) const SCHEDULER: &str = "scheduler";
+/// The authority of API requests by the controllers and the informers.
+pub(super) const CONTROLLER_MANAGER: &str = "controller-manager";
+/// The authority of heartbeats. The body is the last [`View`] received. The master responds with the current
+/// one as soon as it differs, or after [`HEARTBEAT_INTERVAL`].
+pub(super) const SUPERVISOR: &str = "supervisor";
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The authority to which the process sends its metrics whenever [`View::scrapes`] changes.
+pub(super) const METRICS: &str = "metrics";
+
+/// The HTTP/2 flow control window of a stream.
+pub(super) const STREAM_WINDOW: u32 = 1 << 20;
+/// The window of the connection. It is large so that unread streams cannot block the heartbeat.
+pub(super) const CONNECTION_WINDOW: u32 = 1 << 30;
+/// The limit on headers, which include the URL. It exceeds any selector that an object can contain.
+pub(super) const HEADER_BYTES_MAX: u32 = 16 << 20;
+
+/// The configuration of a controller process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    pub(crate) master: MasterConfig,
+    pub(crate) node_monitor_grace: Duration,
+    /// The limit on the process's anonymous resident memory, in bytes.
+    pub(crate) memory_limit: u64,
+}
+
+/// What the controller process needs to know of its master's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct View {
+    /// The term and the first revision of the leader lease, if this master holds it.
+    pub(super) lease: Option<(u64, u64)>,
+    /// The names that no node certificate may have.
+    pub(super) master_names: Vec<String>,
+    /// The addresses of the masters that are ready.
+    pub(super) ready_masters: BTreeSet<Ipv4Addr>,
+    pub(super) set_aside: Vec<Suspect>,
+    /// The number of times that the master has been asked for metrics.
+    pub(super) scrapes: u64,
+}

@@ -1,0 +1,124 @@
+//! Configures a master's API server. The upstream counterpart is `cmd/kube-apiserver/app`.
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use apiserver::{ApiServer, ApiServerConfig, AuditSink, Extension, TlsConfig};
+use auth::TokenSigner;
+use cluster::bootstrap::join_client::JOIN_PATH;
+use cluster::bootstrap::master_config::{MasterConfig, listen_error_context};
+use cluster::bootstrap::master_join::MASTER_TOKENS_PATH;
+use cluster::clients::certificates::CERTIFICATES_PATH;
+use cluster::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
+use cluster::components::Component;
+use cluster::files;
+use cluster::pki::reloading::RELOAD_INTERVAL;
+use cluster::pki::x509::{self, certificates};
+use network::Subnet;
+use registry::{ServiceRanges, SystemEnvironment};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use store::Store;
+use time::OffsetDateTime;
+
+use crate::backups::Backups;
+use crate::certificates_endpoint::CertificatesHandler;
+use crate::drill_endpoint::DrillHandler;
+use crate::flags::identity::Identity;
+use crate::front_proxy;
+use crate::join_endpoint::JoinHandler;
+use crate::kubelet_dialer::KubeletDialer;
+use crate::master_tokens::MasterTokens;
+use crate::member_endpoint::{REMOVE_MEMBER_PATH, RemoveMemberHandler};
+use crate::secrets_encryption::SecretsEncryption;
+
+/// The time that in-flight requests are given to finish after SIGTERM.
+const DRAIN: Duration = Duration::from_secs(2);
+
+/// Starts the API server on top of the local store member.
+pub(crate) async fn start_api_server(
+    config: &MasterConfig,
+    store: &Store,
+    encryption: Arc<SecretsEncryption>,
+    backups: &Arc<Backups>,
+    audit: Option<Arc<dyn AuditSink>>,
+    identity: &Identity,
+) -> Result<ApiServer> {
+    let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
+    let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
+    let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
+    let audiences = vec![auth::ISSUER.to_owned()];
+    let services: Subnet = config.networking.service_cidr.parse()?;
+    let master_tokens = Arc::new(MasterTokens::new(config, store.client()));
+    let join = Arc::new(JoinHandler::new(config, store.handle(), master_tokens.clone()));
+    let mut token_authenticators = identity.token_authenticators.clone();
+    token_authenticators.insert(0, master_tokens.clone());
+    let [snapshot, recovery_key, backup_status] = backups.extensions();
+    let started = ApiServer::start(ApiServerConfig {
+        listeners: config.api_addresses.clone(),
+        tls: TlsConfig {
+            certificates: certificates(&serving.cert)?,
+            key: PrivateKeyDer::from_pem_slice(serving.key.as_bytes())
+                .context("apiserver.key is not a PEM private key")?,
+            client_authorities: x509::issuing_cas(certificates(&ca)?),
+        },
+        store: encryption.store(),
+        kinds: kinds::SharedCatalog::default(),
+        environment: Arc::new(SystemEnvironment),
+        tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
+        token_authenticators,
+        authorizer_chain: identity.authorizer_chain.clone(),
+        admission: admission::Admission::new().with_pod_security(identity.pod_security.clone()),
+        service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
+        has_local_path: config.components.has(Component::LocalPath),
+        extensions: vec![
+            Extension {
+                path: REMOVE_MEMBER_PATH,
+                handler: Arc::new(RemoveMemberHandler { store: store.handle(), client: store.client() }),
+            },
+            Extension {
+                path: endpoints::drill::PATH,
+                handler: Arc::new(DrillHandler::new(store.client(), config.peer_address()?)),
+            },
+            Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
+            Extension {
+                path: CERTIFICATES_PATH,
+                handler: Arc::new(CertificatesHandler::new(config, store.handle())?),
+            },
+            Extension { path: JOIN_PATH, handler: join },
+            Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },
+            snapshot,
+            recovery_key,
+            backup_status,
+        ],
+        nodes: Some(Arc::new(KubeletDialer::new(config)?)),
+        front_proxy: Some(front_proxy::issue(&config.pki, OffsetDateTime::now_utc())?),
+        audit,
+        health: Default::default(),
+        drain: DRAIN,
+    })
+    .await
+    .with_context(|| listen_error_context(config))?;
+    Ok(started)
+}
+
+/// Passes the CAs in `pki` to the API server whenever they change. Never returns.
+pub(crate) async fn follow_cas(server: &ApiServer, pki: &Path) -> Infallible {
+    let apply = |bundle: &str| -> Result<()> {
+        let front_proxy = front_proxy::issue(pki, OffsetDateTime::now_utc())?;
+        Ok(server.set_trust(x509::issuing_cas(certificates(bundle)?), front_proxy)?)
+    };
+    let read = || files::read_to_string(&pki.join("ca.crt")).ok();
+    let mut seen = read();
+    loop {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        let Some(bundle) = read().filter(|bundle| Some(bundle) != seen.as_ref()) else { continue };
+        if let Err(error) = apply(&bundle) {
+            tracing::warn!(error = format!("{error:#}"), "invalid CA bundle; keeping the previous one");
+        }
+        seen = Some(bundle);
+    }
+}

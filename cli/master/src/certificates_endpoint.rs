@@ -1,0 +1,116 @@
+//! The endpoint behind `xebec certs`, from which workers also learn of a new CA. See [`cluster::pki::ca_rotation`].
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use apimachinery::ApiError;
+use apiserver::{ExtensionHandler, NodeAddress, NodeDialer};
+use async_trait::async_trait;
+use cluster::bootstrap::host_certificates::HostCertificates;
+use cluster::bootstrap::master_config::MasterConfig;
+use cluster::clients::certificates::{Bundle, PROBES_MAX, Report, Request};
+use cluster::files;
+use cluster::pki::ca_rotation::{self, Rotation};
+use cluster::pki::cluster_cas::api_bundle;
+use cluster::pki::reloading::{RELOAD_INTERVAL, Reloading};
+use futures::future::join_all;
+use serde_json::Value;
+use store::StoreHandle;
+use time::OffsetDateTime;
+
+use crate::kubelet_dialer::KubeletDialer;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time after which every component of this master uses changed files.
+const RELOAD_TIME: Duration = RELOAD_INTERVAL.saturating_add(Duration::from_millis(300));
+
+/// The handler of [`cluster::clients::certificates::CERTIFICATES_PATH`].
+pub(crate) struct CertificatesHandler {
+    config: MasterConfig,
+    store: StoreHandle,
+    bundle: Reloading<String>,
+    /// Orders the changes of the files. It is held by the blocking task, which outlives a canceled request.
+    lock: Arc<Mutex<()>>,
+}
+
+impl CertificatesHandler {
+    pub(crate) fn new(config: &MasterConfig, store: StoreHandle) -> Result<CertificatesHandler> {
+        let bundle = api_bundle(&config.pki)?;
+        Ok(CertificatesHandler { config: config.clone(), store, bundle, lock: Arc::default() })
+    }
+
+    async fn respond(&self, request: Request) -> Result<Report> {
+        let stale_nodes = match &request {
+            Request::ProbeNodes { nodes } => self.probe(nodes).await?,
+            _ => Vec::new(),
+        };
+        let is_change = !matches!(request, Request::Status | Request::ProbeNodes { .. });
+        let (config, lock) = (self.config.clone(), self.lock.clone());
+        let report = tokio::task::spawn_blocking(move || {
+            let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+            apply(&config, request)
+        });
+        let report = report.await??;
+        if is_change {
+            tokio::time::sleep(RELOAD_TIME).await;
+        }
+        let masters = self.store.status().members.into_iter().map(|(member, _)| member.name).collect();
+        Ok(Report { masters, stale_nodes, ..report })
+    }
+
+    async fn probe(&self, nodes: &[(String, String, u16)]) -> Result<Vec<String>> {
+        anyhow::ensure!(nodes.len() <= PROBES_MAX, "at most {PROBES_MAX} nodes can be probed at once");
+        let dialer = &KubeletDialer::for_signing_ca(&self.config)?;
+        let probes = nodes.iter().cloned().map(|(node, host, port)| async move {
+            let address = NodeAddress { node, host, port };
+            let dialed = tokio::time::timeout(PROBE_TIMEOUT, dialer.dial(&address)).await;
+            (!matches!(dialed, Ok(Ok(_)))).then(|| address.node.clone())
+        });
+        Ok(join_all(probes).await.into_iter().flatten().collect())
+    }
+}
+
+/// Changes the files as requested, and describes them.
+fn apply(config: &MasterConfig, request: Request) -> Result<Report> {
+    let (pki, now) = (&config.pki, OffsetDateTime::now_utc());
+    let mut host = HostCertificates::load(pki.parent().context("the PKI directory has no parent")?)?;
+    // The masters of `xebec up` share a directory, but each one handles its own certificates.
+    host.masters = vec![config.dir.clone()];
+    match request {
+        Request::Status | Request::ProbeNodes { .. } => {}
+        Request::Reissue => host.reissue(now)?,
+        Request::Prepare { cas } => {
+            ca_rotation::prepare(pki, cas, now)?;
+            tracing::info!("CA rotation prepared");
+        }
+        Request::Advance { id, phase } => {
+            ca_rotation::advance(pki, &id, phase)?;
+            host.reissue(now)?;
+            tracing::info!(ca = id, ?phase, "CA rotation advanced");
+        }
+    }
+    Ok(Report {
+        certificates: host.check(now),
+        ca: files::read_to_string(&pki.join("ca.crt"))?,
+        rotation: Rotation::read(pki)?.map(|rotation| (rotation.id, rotation.phase)),
+        is_current: host.are_current(),
+        masters: Vec::new(),
+        stale_nodes: Vec::new(),
+    })
+}
+
+#[async_trait]
+impl ExtensionHandler for CertificatesHandler {
+    async fn handle(&self, body: &[u8]) -> Result<Value, ApiError> {
+        let request = serde_json::from_slice(body)
+            .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))?;
+        let report =
+            self.respond(request).await.map_err(|error| ApiError::bad_request(format!("{error:#}")))?;
+        serde_json::to_value(report).map_err(ApiError::internal)
+    }
+
+    async fn get(&self) -> Result<Value, ApiError> {
+        serde_json::to_value(Bundle { ca: self.bundle.current() }).map_err(ApiError::internal)
+    }
+}

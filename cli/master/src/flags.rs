@@ -1,0 +1,3 @@
+//! The flag groups that only a master has.
+
+pub(crate) mod identity;

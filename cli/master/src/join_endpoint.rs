@@ -1,0 +1,176 @@
+//! The join endpoint: signs the certificate of a worker, or sends the cluster's keys to a master. See
+//! [`cluster::bootstrap::worker_join`] and [`cluster::bootstrap::master_join`] for the protocols.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use apimachinery::{ApiError, GroupResource, StatusReason, names};
+use apiserver::ExtensionHandler;
+use async_trait::async_trait;
+use cluster::bootstrap::master_config::MasterConfig;
+use cluster::bootstrap::master_join::{MasterJoin, MasterJoinRequest, MasterJoinResponse};
+use cluster::bootstrap::worker_join::{JoinRequest, JoinResponse};
+use cluster::pki::x509::{CertificateAuthority, Subject};
+use controllers::certificates::signers::check_node_name;
+use registry::{DNS_ADDRESS_NUMBER, keys, store_errors};
+use store::{Consistency, KeyRange, Range, StoreHandle};
+
+use crate::master_tokens::MasterTokens;
+
+/// The time to wait for a quorum. It is shorter than the worker's timeout, so that the worker sees the reason.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The join endpoint on a master. Requests have already been authenticated and authorized by the API server.
+pub(crate) struct JoinHandler {
+    store: StoreHandle,
+    config: MasterConfig,
+    master_tokens: Arc<MasterTokens>,
+}
+
+impl JoinHandler {
+    /// Creates a handler that signs with the cluster CA and reads the list of masters from the store.
+    pub(crate) fn new(
+        config: &MasterConfig,
+        store: StoreHandle,
+        master_tokens: Arc<MasterTokens>,
+    ) -> JoinHandler {
+        JoinHandler { store, config: config.clone(), master_tokens }
+    }
+
+    async fn response(&self, body: &[u8]) -> Result<JoinResponse, ApiError> {
+        let bad = |reason: String| ApiError::bad_request(format!("invalid join request: {reason}"));
+        let request: JoinRequest = serde_json::from_slice(body).map_err(|error| bad(error.to_string()))?;
+        // This read comes first because it also brings the list of masters up to date.
+        let exists = self.node_exists(&request.node_name).await?;
+        check_name(&request.node_name, &master_names(&self.store, &self.config.tls_sans))
+            .map_err(|reason| bad(format!("nodeName {:?}: {reason}", request.node_name)))?;
+        if exists {
+            let name = &request.node_name;
+            let message = format!(
+                "node {name} already exists, and a join token cannot take over its identity; choose another name \
+                 with --name NAME, or delete the node first if this host replaces it (kubectl delete node {name})"
+            );
+            return Err(ApiError::new(409, StatusReason::AlreadyExists, message));
+        }
+        let now = time::OffsetDateTime::now_utc();
+        // The CA may have been rotated since the last request.
+        let ca = CertificateAuthority::load(&self.config.pki, "ca").map_err(internal)?;
+        let certificate = ca
+            .sign_request(&request.certificate_request, &node_subject(&request.node_name), now)
+            .map_err(|error| bad(format!("{error:#}")))?;
+        node_response(&self.config, &self.store, &ca, certificate).map_err(internal)
+    }
+
+    /// Describes the cluster to a joining master, and includes the keys if the request uses up its token.
+    async fn master_response(&self, request: MasterJoinRequest) -> Result<MasterJoinResponse, ApiError> {
+        let has_node = self.node_exists(&request.name).await?;
+        let (shared, members) = (self.config.pki.clone(), self.store.status().members);
+        let describe = move || MasterJoinResponse::read(&shared, &members, has_node);
+        // Read first, so that a failure leaves the token unused.
+        let mut response =
+            tokio::task::spawn_blocking(describe).await.map_err(ApiError::internal)?.map_err(internal)?;
+        if request.dry_run {
+            self.master_tokens.verify(&request.credential).await?;
+            response.files.clear();
+        } else {
+            let id = self.master_tokens.claim(&request.credential, &request.name).await?;
+            tracing::info!(master = request.name, token = id, "sent the cluster's keys to a joining master");
+        }
+        Ok(response)
+    }
+
+    /// Returns whether the Node exists. The read is linearizable, so a master that is cut off signs nothing.
+    async fn node_exists(&self, name: &str) -> Result<bool, ApiError> {
+        let key = keys::object_key(&GroupResource::new("", "nodes"), "", name);
+        let range = Range { count_only: true, ..Range::now(KeyRange::key(key)) };
+        let read = self.store.range(&range, Consistency::Linearizable, READ_TIMEOUT).await;
+        Ok(read.map_err(|error| store_errors::read_error(&error))?.count > 0)
+    }
+}
+
+fn internal(error: anyhow::Error) -> ApiError {
+    ApiError::internal(format!("{error:#}"))
+}
+
+/// Returns the subject of a node's certificate.
+pub(crate) fn node_subject(name: &str) -> Subject {
+    Subject {
+        common_name: format!("{}{name}", auth::NODE_USER_PREFIX),
+        organization: Some(auth::NODES.to_owned()),
+        // Masters verify the node by name. No IP SAN is issued, because the address could belong to another host.
+        dns_names: vec![name.to_owned()],
+        ..Subject::default()
+    }
+}
+
+/// Adds the cluster's settings to a node's certificate.
+pub(crate) fn node_response(
+    config: &MasterConfig,
+    store: &StoreHandle,
+    ca: &CertificateAuthority,
+    certificate: String,
+) -> Result<JoinResponse> {
+    let urls = store.status().members.into_iter().map(|(member, _)| member.client_url);
+    Ok(JoinResponse {
+        certificate,
+        ca: ca.cert.clone(),
+        // A master that is still joining has no client URL.
+        servers: urls.filter(|url| !url.is_empty()).collect(),
+        cluster_dns: config.networking.service_address(DNS_ADDRESS_NUMBER)?.into(),
+        cluster_domain: config.networking.cluster_domain.clone(),
+        service_cidr: config.networking.service_cidr.clone(),
+        pod_cidr: config.networking.pod_cidr.clone(),
+        components: config.components.clone(),
+    })
+}
+
+/// Returns `tls_sans`, the names of the current masters and the hosts in their client URLs.
+pub(crate) fn master_names(store: &StoreHandle, tls_sans: &[String]) -> Vec<String> {
+    let mut found = tls_sans.to_vec();
+    for (member, _) in store.status().members {
+        let url = member.client_url.parse::<http::Uri>().unwrap_or_default();
+        found.extend(url.host().map(str::to_owned));
+        found.push(member.name);
+    }
+    found
+}
+
+/// Validates a node name. The name becomes a DNS SAN, so those of the API server and the masters are rejected.
+fn check_name(node_name: &str, masters: &[String]) -> Result<(), String> {
+    let errors = names::dns1123_subdomain(node_name);
+    if !errors.is_empty() {
+        return Err(errors.join(", "));
+    }
+    check_node_name(node_name, masters)
+        .map_err(|reason| format!("{reason}; choose another name with --name NAME"))
+}
+
+#[async_trait]
+impl ExtensionHandler for JoinHandler {
+    async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, ApiError> {
+        let response = match serde_json::from_slice(body) {
+            Ok(MasterJoin { master }) => serde_json::to_value(self.master_response(master).await?),
+            Err(_) => serde_json::to_value(self.response(body).await?),
+        };
+        response.map_err(|error| ApiError::internal(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn api_server_names_are_rejected_as_node_names() {
+        let check_name = |name: &str| check_name(name, &["a".to_owned()]);
+        assert!(check_name("a").is_err() && check_name("10.0.0.1").is_err());
+        for name in ["worker-1", "kubernetes.example.com", "master-1"] {
+            assert_eq!(check_name(name), Ok(()), "{name}");
+        }
+        for name in ["kubernetes", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"] {
+            assert!(check_name(name).is_err(), "{name}");
+        }
+        assert!(check_name("Not_A_Name").is_err());
+    }
+}

@@ -1,0 +1,63 @@
+//! Mutual TLS connections from the API server to kubelets. The kubelet's certificate must match the node
+//! name. The upstream counterpart is `pkg/kubelet/client`.
+
+use std::io;
+use std::sync::Arc;
+
+use anyhow::Result;
+use apiserver::{NodeAddress, NodeDialer, NodeStream};
+use async_trait::async_trait;
+use cluster::bootstrap::master_config::MasterConfig;
+use cluster::pki::reloading::Reloading;
+use cluster::pki::x509;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+/// A TLS dialer for kubelet connections (logs, exec and port-forward).
+pub(crate) struct KubeletDialer {
+    tls: Reloading<TlsConnector>,
+}
+
+impl KubeletDialer {
+    /// Creates a dialer with the master's kubelet client certificate.
+    pub(crate) fn new(config: &MasterConfig) -> Result<KubeletDialer> {
+        KubeletDialer::trusting(config, usize::MAX)
+    }
+
+    /// Creates a dialer that accepts only kubelets with a certificate from the CA that currently signs.
+    pub(crate) fn for_signing_ca(config: &MasterConfig) -> Result<KubeletDialer> {
+        KubeletDialer::trusting(config, 1)
+    }
+
+    /// Trusts the first `count` CAs of the bundle.
+    fn trusting(config: &MasterConfig, count: usize) -> Result<KubeletDialer> {
+        let own = |extension: &str| config.dir.join(format!("kubelet-client.{extension}"));
+        let tls = Reloading::load(vec![config.pki.join("ca.crt"), own("crt"), own("key")], move |pem| {
+            let mut roots = RootCertStore::empty();
+            x509::certificates(&pem[0])?.into_iter().take(count).try_for_each(|ca| roots.add(ca))?;
+            let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+            let config = ClientConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()?
+                .with_root_certificates(roots)
+                .with_client_auth_cert(
+                    x509::certificates(&pem[1])?,
+                    PrivateKeyDer::from_pem_slice(pem[2].as_bytes())?,
+                )?;
+            Ok(TlsConnector::from(Arc::new(config)))
+        })?;
+        Ok(KubeletDialer { tls })
+    }
+}
+
+#[async_trait]
+impl NodeDialer for KubeletDialer {
+    async fn dial(&self, address: &NodeAddress) -> io::Result<Box<dyn NodeStream>> {
+        let name = ServerName::try_from(address.node.clone()).map_err(io::Error::other)?;
+        let tcp = TcpStream::connect((address.host.as_str(), address.port)).await?;
+        tcp.set_nodelay(true)?;
+        Ok(Box::new(self.tls.current().connect(name, tcp).await?))
+    }
+}

@@ -1,0 +1,35 @@
+//! A master process: a store member, an API server, and the components around them. [`run`] starts and stops them.
+//! The counterparts are `cmd/kube-apiserver/app` and k3s's `pkg/server`.
+//!
+//! # Invariants
+//! - Configuration is read and validated once, here. The store, the API server and the agents receive plain values.
+//! - The store is used only through the `store` crate.
+//! - A master runs no code from `tests/` or `bench/`.
+
+mod agents;
+mod api_server;
+mod api_watchdog;
+mod audit_log;
+mod backups;
+mod certificates_endpoint;
+mod csr_signer;
+mod drill_endpoint;
+mod etcd_api;
+mod events;
+mod flags;
+mod front_proxy;
+mod join_endpoint;
+mod kubelet_dialer;
+mod loopback;
+pub mod master_tokens;
+pub mod member_endpoint;
+mod node;
+mod readiness;
+mod runtimes;
+mod secrets_encryption;
+mod server;
+mod standalone;
+mod virtual_ip;
+
+pub use agents::child::run as run_controllers;
+pub use server::{MasterArgs, run};

@@ -1,0 +1,140 @@
+//! A master's part in the encryption of Secrets: the endpoint behind `xebec secrets-encrypt`, and the loop that
+//! enables encryption after an upgrade and re-encrypts. See [`registry::encryption`].
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use apimachinery::ApiError;
+use apiserver::ExtensionHandler;
+use async_trait::async_trait;
+use cluster::clients::admin::Admin;
+use cluster::clients::secrets_encrypt::{self, Report, Request};
+use cluster::pki::encryption_keys;
+use registry::encryption::{DataKeyId, Encryption, Policy};
+use store::{Revision, StoreHandle};
+use tokio::sync::{Mutex, Notify};
+
+/// The interval at which the key file is reloaded and the lease holder looks for Secrets to rewrite.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The encryption layer together with the key file that it was loaded from.
+pub(crate) struct SecretsEncryption {
+    encryption: Arc<Encryption>,
+    raw: StoreHandle,
+    /// The PKI directory. The lock orders changes and reloads of the key file.
+    pki: Mutex<PathBuf>,
+    /// Notified when a client waits for re-encryption.
+    awaited: Notify,
+}
+
+impl SecretsEncryption {
+    /// Loads the root keys from `pki`.
+    pub(crate) fn load(pki: PathBuf, raw: StoreHandle) -> Result<Arc<SecretsEncryption>> {
+        let encryption = Encryption::new(raw.clone(), encryption_keys::load(&pki)?);
+        Ok(Arc::new(SecretsEncryption { encryption, raw, pki: Mutex::new(pki), awaited: Notify::new() }))
+    }
+
+    /// Returns the store as the API server must see it.
+    pub(crate) fn store(&self) -> StoreHandle {
+        self.encryption.store()
+    }
+
+    /// Keeps the stored Secrets in line with the policy. Never returns.
+    pub(crate) async fn maintain(&self) -> Infallible {
+        let mut last_error = None;
+        loop {
+            let error = self.reconcile().await.err().map(|error| format!("{error:#}"));
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                tracing::warn!(error, "failed to maintain the encryption of Secrets; will retry");
+            }
+            last_error = error;
+            let _ = tokio::time::timeout(INTERVAL, self.awaited.notified()).await;
+        }
+    }
+
+    async fn reconcile(&self) -> Result<()> {
+        self.encryption.set_keyring(encryption_keys::load(&self.pki.lock().await)?);
+        let policy = self.encryption.policy()?.0;
+        if let Some(Policy { enabled: true, key }) = policy
+            && !self.encryption.root_keys().contains(&key.root)
+        {
+            return Err(registry::encryption::EncryptionError::MissingKey(key.root).into());
+        }
+        if !self.raw.leader_lease().is_some_and(|lease| lease.is_self) {
+            return Ok(());
+        }
+        if policy.is_none() {
+            self.enable_after_upgrade().await?;
+        }
+        let secrets = self.encryption.reencrypt().await.map_err(|error| anyhow!(error.message))?;
+        if secrets > 0 {
+            tracing::info!(secrets, "Secrets re-encrypted");
+        }
+        Ok(())
+    }
+
+    /// Enables encryption if every master is running and has a common root key. An earlier release does not
+    /// serve the endpoint, and so holds it back.
+    async fn enable_after_upgrade(&self) -> Result<()> {
+        let urls: Vec<String> =
+            self.raw.status().members.into_iter().map(|(member, _)| member.client_url).collect();
+        let admin = Admin::new(&self.pki.lock().await, std::iter::empty())?;
+        let mut common = self.encryption.root_keys();
+        for url in &urls {
+            let report = secrets_encrypt::call(&admin, url, &Request::Status).await;
+            let report = report.map_err(|error| error.context("waiting until every master can decrypt"))?;
+            common.retain(|root| report.root_keys.contains(root));
+        }
+        let root = *common.first().ok_or_else(|| anyhow!("the masters have no root key in common"))?;
+        let policy = Policy { enabled: true, key: DataKeyId { root, generation: 1 } };
+        if self.encryption.set_policy(policy, Revision(0)).await.map_err(|error| anyhow!(error.message))? {
+            tracing::info!(key = %policy.key, "encryption of Secrets enabled");
+        }
+        Ok(())
+    }
+
+    async fn apply(&self, request: Request) -> Result<(), ApiError> {
+        match request {
+            Request::Status => {}
+            Request::Reencrypt => self.awaited.notify_one(),
+            Request::AddRootKey { key } => {
+                let key = key.parse().map_err(|error| ApiError::bad_request(format!("{error}")))?;
+                let pki = self.pki.lock().await;
+                let dir = pki.clone();
+                let add = move || encryption_keys::add(&dir, key).and_then(|()| encryption_keys::load(&dir));
+                let added = tokio::task::spawn_blocking(add).await.map_err(ApiError::internal)?;
+                self.encryption.set_keyring(added.map_err(|error| ApiError::internal(format!("{error:#}")))?);
+            }
+            Request::SetPolicy { policy, expected } => {
+                if policy.enabled && !self.encryption.root_keys().contains(&policy.key.root) {
+                    return Err(ApiError::bad_request(format!("unknown root key {}", policy.key.root)));
+                }
+                if !self.encryption.set_policy(policy, expected).await? {
+                    return Err(ApiError::bad_request("the encryption policy was changed concurrently"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl ExtensionHandler for SecretsEncryption {
+    async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, ApiError> {
+        let request = serde_json::from_slice(body)
+            .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))?;
+        self.apply(request).await?;
+        let (policy, revision) = self.encryption.latest_policy().await?;
+        let report = Report {
+            policy,
+            revision,
+            root_keys: self.encryption.root_keys(),
+            usage: self.encryption.usage().await?,
+            masters: self.raw.status().members.into_iter().map(|(m, _)| (m.name, m.client_url)).collect(),
+        };
+        serde_json::to_value(report).map_err(ApiError::internal)
+    }
+}

@@ -1,0 +1,234 @@
+//! `xebec master`: the flags of a master, and the startup and shutdown order of its components.
+//!
+//! To add a flag, add a field to [`MasterArgs`] and pass it to its component in [`serve`].
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use apiserver::AuditPolicy;
+use clap::Args;
+use cluster::bootstrap::master_config::{MasterConfig, listen_error_context};
+use cluster::bootstrap::wiped_master_rejoin;
+use cluster::flags::backup::BackupArgs;
+use cluster::flags::node_monitor::NodeMonitorArgs;
+use cluster::flags::timeouts::TimeoutArgs;
+use cluster::pki::dynamic_certificate::ServingCertificates;
+use cluster::{files, process, systemd};
+use network::Namespace;
+use network::namespace::DEFAULT_DIR as NETNS_DIR;
+use store::{Exit, Store};
+use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::context::TokioContext;
+
+use crate::agents::{self, Agents};
+use crate::api_server::{follow_cas, start_api_server};
+use crate::api_watchdog::ApiWatchdog;
+use crate::audit_log::{AuditLog, Limits};
+use crate::backups::Backups;
+use crate::etcd_api;
+use crate::flags::identity::IdentityArgs;
+use crate::loopback::Loopback;
+use crate::node::ColocatedNode;
+use crate::readiness;
+use crate::runtimes::{Runtimes, tune_process};
+use crate::secrets_encryption::SecretsEncryption;
+use crate::standalone::{self, StandaloneArgs};
+use crate::virtual_ip::VirtualIpHolder;
+
+/// Run a master: create a cluster, join one, or start again on existing data.
+///
+/// Every flag can also be set as XEBEC_FLAG_NAME in the environment or as `flag-name: value` in
+/// /etc/xebec/config.yaml.
+#[derive(Args, Clone, Debug)]
+pub struct MasterArgs {
+    #[command(flatten)]
+    standalone: StandaloneArgs,
+    /// Configuration file written by `xebec up` (masters/NAME/config.json in the cluster directory).
+    #[arg(long, conflicts_with_all = standalone::FLAGS)]
+    config: Option<PathBuf>,
+    /// Network namespace to run in.
+    #[arg(long)]
+    netns: Option<String>,
+    /// Also serve the etcd API on port 2379, to clients with a certificate signed by the cluster's etcd-ca.
+    /// This grants full read and write access and bypasses API server authorization.
+    #[arg(long)]
+    etcd: bool,
+    /// Certificate and key from another CA, served to clients that request one of its names. Can be repeated.
+    /// Renewed files are picked up without a restart.
+    #[arg(long, value_name = "CERT,KEY")]
+    tls_sni_cert_key: Vec<String>,
+    /// Memory in MiB above which the process of the scheduler and the controllers is restarted [default: a
+    /// quarter of the host's memory, at least 512].
+    #[arg(long, value_name = "MIB", env = "XEBEC_CONTROLLER_MEMORY_LIMIT", value_parser = clap::value_parser!(u64).range(1..))]
+    controller_memory_limit: Option<u64>,
+    #[command(flatten)]
+    audit: AuditLogArgs,
+    #[command(flatten)]
+    backup: Box<BackupArgs>,
+    #[command(flatten)]
+    identity: Box<IdentityArgs>,
+    #[command(flatten)]
+    nodes: NodeMonitorArgs,
+    #[command(flatten)]
+    timeouts: TimeoutArgs,
+    /// What `/flagz` reports.
+    #[arg(skip)]
+    pub published_flags: BTreeMap<String, String>,
+}
+
+/// Audit log flags, named as in kube-apiserver.
+#[derive(Args, Clone, Debug)]
+struct AuditLogArgs {
+    /// Write audit events to this file. Auditing is disabled if unset.
+    #[arg(long, value_name = "FILE")]
+    audit_log_path: Option<PathBuf>,
+    /// Audit Policy file. Without one, writes and exec, attach and port-forward are logged at level Metadata.
+    #[arg(long, value_name = "FILE", requires = "audit_log_path")]
+    audit_policy_file: Option<PathBuf>,
+    /// Maximum number of days to keep rotated audit log files; 0 means no limit.
+    #[arg(long, value_name = "DAYS", default_value_t = 30)]
+    audit_log_maxage: u64,
+    /// Maximum number of rotated audit log files to keep; 0 means no limit.
+    #[arg(long, value_name = "COUNT", default_value_t = 10)]
+    audit_log_maxbackup: usize,
+    /// Size in MiB at which the audit log file is rotated.
+    #[arg(long, value_name = "MIB", default_value_t = 100)]
+    audit_log_maxsize: u64,
+}
+
+impl AuditLogArgs {
+    /// Opens the audit log, or returns `None` if auditing is disabled.
+    fn open(&self) -> Result<Option<AuditLog>> {
+        let limits = Limits {
+            bytes: self.audit_log_maxsize.max(1).saturating_mul(1024 * 1024),
+            backups: self.audit_log_maxbackup,
+            age: Duration::from_secs(self.audit_log_maxage.saturating_mul(24 * 3600)),
+        };
+        let policy = self.audit_policy_file.as_deref().map(|path| {
+            AuditPolicy::parse(&files::read_to_string(path)?)
+                .with_context(|| format!("invalid --audit-policy-file {}", path.display()))
+        });
+        let policy = policy.transpose()?;
+        self.audit_log_path.as_deref().map(|path| AuditLog::open(path, limits, policy)).transpose()
+    }
+}
+
+/// Runs `xebec master`.
+pub fn run(args: &MasterArgs) -> Result<()> {
+    if let Some(name) = &args.netns {
+        // Enter the namespace before the runtime starts, so that all threads inherit it.
+        Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
+    }
+    let (config, is_first_start) = match &args.config {
+        Some(path) => (files::read_json(path)?, false),
+        None => args.standalone.prepare()?,
+    };
+    tune_process();
+    let runtimes = Runtimes::start()?;
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    runtime.block_on(serve(&config, args, &runtimes, is_first_start))
+}
+
+/// Waits until this master is a voter of a cluster with a quorum, and then reports to systemd and the operator.
+async fn finish_startup(
+    config: &MasterConfig,
+    args: &MasterArgs,
+    store: &Store,
+    is_first_start: bool,
+) -> Infallible {
+    if store.ready().await.is_ok() {
+        systemd::notify_ready();
+        if let Err(error) = args.standalone.print_next_steps(config, store, is_first_start).await {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to create a join token; use `xebec token create`"
+            );
+        }
+    }
+    std::future::pending().await
+}
+
+async fn serve(
+    config: &MasterConfig,
+    args: &MasterArgs,
+    runtimes: &Runtimes,
+    is_first_start: bool,
+) -> Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let audit = args.audit.open()?;
+    let identity = args.identity.load().await?;
+    let store = tokio::select! {
+        started = TokioContext::new(wiped_master_rejoin::start_member(config, &args.timeouts), runtimes.store.handle().clone()) => started?,
+        // Startup blocks while a master with no data waits for its peers.
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+    };
+    let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
+    let backups = Backups::new(config, &args.backup, &store)?;
+    let server = start_api_server(
+        config,
+        &store,
+        encryption.clone(),
+        &backups,
+        audit.as_ref().map(AuditLog::sink),
+        &identity,
+    )
+    .await?;
+    server.publish_flags(args.published_flags.clone());
+    server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
+    let virtual_ip = VirtualIpHolder::start(config, &server, store.handle())?;
+    let mut node = args.standalone.node(config, &store.handle())?;
+    let etcd = match args.etcd {
+        true => Some(etcd_api::start(config, &store).await.with_context(|| listen_error_context(config))?),
+        false => None,
+    };
+    let memory_limit = args.controller_memory_limit.map(|mib| mib.saturating_mul(1 << 20));
+    let settings = agents::Settings {
+        master: config.clone(),
+        node_monitor_grace: args.nodes.node_monitor_grace_period,
+        memory_limit: memory_limit.unwrap_or_else(agents::default_memory_limit),
+    };
+    let mut agents = {
+        // Tasks spawned while this guard is held run on the agents' runtime.
+        let _guard = runtimes.agents.enter();
+        Agents::start(settings, &server, store.handle())?
+    };
+    let watchdog = ApiWatchdog::start(config, store.client(), runtimes.store.handle())?;
+    let exit = tokio::select! {
+        _ = terminate.recv() => None,
+        _ = interrupt.recv() => None,
+        exit = store.wait() => Some(exit),
+        never = agents.supervise() => match never {},
+        never = backups.run() => match never {},
+        never = encryption.maintain() => match never {},
+        never = follow_cas(&server, &config.pki) => match never {},
+        never = identity.reload() => match never {},
+        never = finish_startup(config, args, &store, is_first_start) => match never {},
+        never = ColocatedNode::maintain(node.as_mut(), Loopback::new(&server)) => match never {},
+        never = readiness::announce(store.handle(), &config.member) => match never {},
+    };
+    if let Some(node) = node {
+        node.stop().await;
+    }
+    watchdog.stop().await;
+    agents.stop().await;
+    if let Some(etcd) = etcd {
+        etcd.shutdown().await;
+    }
+    server.shutdown().await;
+    if let Some(audit) = audit {
+        audit.stop().await;
+    }
+    store.shutdown().await;
+    virtual_ip.stop().await;
+    match exit {
+        None => Ok(()),
+        Some(Exit::RestartRequested) => Err(process::reexec()),
+        Some(Exit::Failed(reason)) => bail!("the store of {} stopped: {reason}", config.member.name),
+    }
+}

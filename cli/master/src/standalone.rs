@@ -1,0 +1,356 @@
+//! The flags and the setup of a standalone master, which is one that `xebec up` does not manage.
+
+use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use apimachinery::names;
+use auth::JoinToken;
+use clap::Args;
+use cluster::bootstrap::endpoint::Endpoint;
+use cluster::bootstrap::join_client::check_servers;
+use cluster::bootstrap::master_config::MasterConfig;
+use cluster::bootstrap::master_join::Joining;
+use cluster::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions, SharedConfig};
+use cluster::bootstrap::preflight;
+use cluster::flags::components::ComponentArgs;
+use cluster::flags::networking::NetworkingArgs;
+use cluster::flags::node::NodeArgs;
+use cluster::networking::{API_PORT, Networking, resolve};
+use cluster::pki::{ca_rotation, join_token, x509};
+use cluster::{files, process, systemd};
+use http::Uri;
+use http::uri::Authority;
+use jiff::Timestamp;
+use store::{MemberKind, Store, StoreHandle};
+use time::OffsetDateTime;
+
+use crate::master_tokens::{DEFAULT_TTL, MasterTokens};
+use crate::node::ColocatedNode;
+
+/// The IDs of the flags that do not apply to a master of `xebec up`.
+pub(crate) const FLAGS: [&str; 19] = [
+    "name",
+    "address",
+    "new_cluster",
+    "masters",
+    "server",
+    "token",
+    "token_file",
+    "dir",
+    "vip",
+    "control_plane_endpoint",
+    "tls_san",
+    "bind_address",
+    "node",
+    "service_cidr",
+    "pod_cidr",
+    "cluster_domain",
+    "disable",
+    "cloud_provider",
+    "load_balancer_pool",
+];
+/// The value that removes a saved setting.
+const NONE: &str = "none";
+/// The smallest number of masters that tolerates a failure.
+const MASTERS_RECOMMENDED: usize = 3;
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StandaloneArgs {
+    /// Create a cluster and print the command that joins the next master. Use on the first master only.
+    #[arg(long, conflicts_with_all = ["server", "token", "token_file"])]
+    new_cluster: bool,
+    /// URL of a master of the cluster to join, such as https://10.0.0.1:6443. Only needed for the first start.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    server: Vec<Uri>,
+    /// Master token, from `xebec token create --master`. Only needed for the first start.
+    #[arg(long)]
+    token: Option<String>,
+    /// File that contains the master token.
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    /// Name of this master [default: the name of its first start, which defaults to the hostname].
+    #[arg(long)]
+    name: Option<String>,
+    /// IPv4 address or DNS name of this host [default: the address of its first start, which defaults to that of
+    /// the route to the cluster].
+    #[arg(long, conflicts_with = "masters")]
+    address: Option<String>,
+    /// Start a new cluster with all of these masters, instead of joining them by token. The others need a copy of
+    /// this master's `cluster` directory.
+    #[arg(long, value_name = "NAME=ADDRESS", value_delimiter = ',', requires = "new_cluster")]
+    masters: Vec<NamedAddress>,
+    /// Directory for the master's configuration and data.
+    #[arg(long, default_value = "/var/lib/xebec")]
+    dir: PathBuf,
+    /// Virtual IP: an unused address on the masters' link, held by the leader; `none` removes it. Saved, and
+    /// inherited by joining masters.
+    #[arg(long, value_name = "ADDRESS")]
+    vip: Option<String>,
+    /// Address of an external load balancer, for the certificate and the kubeconfig; `none` removes it. Saved, and
+    /// inherited by joining masters.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    control_plane_endpoint: Option<String>,
+    /// Further DNS name or IP address for the serving certificate; `none` removes all. Can be repeated. Saved, and
+    /// inherited by joining masters.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    tls_san: Vec<String>,
+    /// Address on which the API server listens besides --address and 127.0.0.1; 0.0.0.0 means all. Can be repeated.
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    bind_address: Vec<Ipv4Addr>,
+    /// Also run pods on this host, as a node with the master's name.
+    #[arg(long)]
+    node: bool,
+    #[command(flatten)]
+    node_args: NodeArgs,
+    /// Flag of `xebec worker` for the node, such as --worker-arg=--static-pods=/etc/pods. Can be repeated.
+    #[arg(long, value_name = "FLAG", allow_hyphen_values = true, requires = "node")]
+    worker_arg: Vec<String>,
+    #[command(flatten)]
+    networking: NetworkingArgs,
+    #[command(flatten)]
+    components: ComponentArgs,
+}
+
+impl StandaloneArgs {
+    /// Creates, joins or reopens the cluster in `--dir`. Returns the master's configuration, and whether this is its
+    /// first start. Nothing is saved before the flags and the host have passed their checks.
+    pub(crate) fn prepare(&self) -> Result<(MasterConfig, bool)> {
+        ensure!(
+            self.node || self.node_args.to_args().is_empty(),
+            "--node-label and --node-taint require --node"
+        );
+        let dir = std::path::absolute(&self.dir)?;
+        let name =
+            self.name.clone().or_else(|| multi_host::owner(&dir)).map_or_else(process::hostname, Ok)?;
+        let errors = names::dns1123_subdomain(&name);
+        ensure!(
+            errors.is_empty(),
+            "invalid master name {name:?}; pass another with --name: {}",
+            errors.join(", ")
+        );
+        let address = self.address.as_deref().map(resolve).transpose().context("invalid --address")?;
+        let mut options = SetupOptions { name, dir, address, new_cluster: None };
+        let is_first_start = !multi_host::has_cluster(&options.dir);
+        if !is_first_start {
+            self.reopen(&mut options)?;
+        } else if self.new_cluster {
+            self.create(&mut options)?;
+        } else if !self.server.is_empty() {
+            process::current_thread_runtime()?.block_on(self.join(&mut options))?;
+        }
+        let (mut config, notes) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
+        notes.messages.iter().for_each(|line| tracing::info!("{line}"));
+        notes.recovery_key.map(|key| key.show()).transpose()?;
+        if self.bind_address.contains(&Ipv4Addr::UNSPECIFIED) {
+            config.api_addresses = vec![(Ipv4Addr::UNSPECIFIED, API_PORT).into()];
+        } else {
+            for address in self.bind_address.iter().map(|ip| SocketAddr::from((*ip, API_PORT))) {
+                if !config.api_addresses.contains(&address) {
+                    config.api_addresses.push(address);
+                }
+            }
+        }
+        Ok((config, is_first_start))
+    }
+
+    fn create(&self, options: &mut SetupOptions) -> Result<()> {
+        let (name, networking) = (options.name.clone(), self.networking.for_cluster(0)?);
+        let endpoint = self.endpoint(Endpoint::default(), &networking)?;
+        let mut masters = self.masters.clone();
+        if masters.is_empty() {
+            let address = options.address.map_or_else(|| preflight::default_address(endpoint.vip), Ok)?;
+            masters.push(NamedAddress { name: name.clone(), address });
+        }
+        let own = masters.iter().find(|master| master.name == name);
+        let address = own.with_context(|| format!("--masters does not include this master, {name}"))?.address;
+        self.check_host(&options.dir, address)?;
+        preflight::check_cidrs(&networking, address)?;
+        if let Some(vip) = endpoint.vip {
+            preflight::virtual_ip_link(vip, address)?;
+            preflight::check_unused(vip)?;
+        }
+        endpoint.write(&multi_host::shared_dir(&options.dir))?;
+        options.new_cluster = Some(NewCluster { masters, networking });
+        Ok(())
+    }
+
+    async fn join(&self, options: &mut SetupOptions) -> Result<()> {
+        check_servers(&self.server)?;
+        let token =
+            self.token()?.context("--server needs --token; create one with `xebec token create --master`")?;
+        options.address.map(preflight::check_address).transpose()?;
+        let (dir, name) = (&options.dir, &options.name);
+        let joining = Joining::new(dir, name, &self.server, &token)?;
+        let found = joining.dry_run().await?;
+        preflight::check_clock(Timestamp::now().duration_since(found.time))?;
+        let masters = found.cluster.current();
+        let address = options
+            .address
+            .map_or_else(|| preflight::default_address(masters.values().next().copied()), Ok)?;
+        self.check_host(dir, address)?;
+        self.networking.ensure_matches(&found.cluster.networking)?;
+        preflight::check_cidrs(&found.cluster.networking, address)?;
+        found.cluster.clone().add(name, address)?;
+        ensure!(
+            !found.has_node || masters.contains_key(name),
+            "a Node named {name} exists; choose another --name, or run `kubectl delete node {name}` if its host is gone"
+        );
+        let endpoint = self.endpoint(found.endpoint.clone(), &found.cluster.networking)?;
+        ensure!(
+            endpoint.components == found.endpoint.components,
+            "--disable, --cloud-provider or --load-balancer-pool contradicts the cluster's setting; omit it, or first \
+             restart the other masters with it"
+        );
+        ensure!(
+            endpoint.vip == found.endpoint.vip,
+            "--vip contradicts the cluster's virtual IP, {}; omit it, or first restart the other masters with it",
+            found.endpoint.vip.map_or_else(|| NONE.to_owned(), |vip| vip.to_string())
+        );
+        endpoint.vip.map(|vip| preflight::virtual_ip_link(vip, address)).transpose()?;
+        preflight::check_peers(masters.iter().filter(|(other, _)| *other != name))?;
+        joining.complete().await?;
+        endpoint.write(&multi_host::shared_dir(dir))?;
+        options.address = Some(address);
+        Ok(())
+    }
+
+    /// Checks the flags against the existing cluster, and saves those that change a setting.
+    fn reopen(&self, options: &mut SetupOptions) -> Result<()> {
+        let (dir, name) = (&options.dir, &options.name);
+        let shared = multi_host::shared_dir(dir);
+        let mut cluster = SharedConfig::read(&shared)?;
+        self.networking.ensure_matches(&cluster.networking)?;
+        let known_cas = ca_rotation::chain(&shared, "ca")? + &files::read_to_string(&shared.join("ca.crt"))?;
+        // The file may have been deleted after the join.
+        if let Ok(Some(token)) = self.token()
+            && x509::certificates(&known_cas)?.iter().all(|ca| token.check_ca(ca).is_err())
+        {
+            bail!(
+                "{} belongs to another cluster than --token; delete it to join, or omit --token",
+                dir.display()
+            );
+        }
+        let saved = cluster.current().get(name).copied();
+        if options.address.is_none() && saved.is_none() && !self.server.is_empty() {
+            // The first start was interrupted after the join.
+            options.address = Some(preflight::default_address(cluster.current().values().next().copied())?);
+        }
+        let previous = Endpoint::read(&shared)?;
+        let endpoint = self.endpoint(previous.clone(), &cluster.networking)?;
+        if let Some(address) = options.address.or(saved) {
+            preflight::check_address(address)?;
+            endpoint.vip.map(|vip| preflight::virtual_ip_link(vip, address)).transpose()?;
+            if saved.is_some_and(|saved| saved != address) {
+                let store = Store::builder(multi_host::data_dir(dir));
+                cluster.relocate(
+                    name,
+                    address,
+                    process::current_thread_runtime()?.block_on(store.has_data())?,
+                )?;
+                cluster.write(&shared)?;
+                tracing::warn!(%address, "address changed; pass it to the workers' --server and copy the kubeconfig again");
+            }
+        }
+        if endpoint != previous {
+            endpoint.write(&shared)?;
+            tracing::warn!(
+                ?endpoint,
+                "shared settings changed on this master; restart the others with the same flags"
+            );
+        }
+        if !self.masters.is_empty() {
+            options.new_cluster =
+                Some(NewCluster { masters: self.masters.clone(), networking: cluster.networking });
+        }
+        Ok(())
+    }
+
+    fn check_host(&self, dir: &Path, address: Ipv4Addr) -> Result<()> {
+        tracing::info!(%address, "running preflight checks");
+        preflight::check_address(address)?;
+        preflight::check_ports(address)?;
+        ensure!(!self.node || nix::unistd::geteuid().is_root(), "--node requires root; run with sudo");
+        preflight::check_disk(dir)
+    }
+
+    fn token(&self) -> Result<Option<JoinToken>> {
+        let from_file = self.token_file.as_deref().map(files::read_to_string).transpose()?;
+        Ok(self.token.clone().or(from_file).map(|token| token.parse()).transpose()?)
+    }
+
+    /// Applies the flags to the saved shared settings.
+    fn endpoint(&self, mut endpoint: Endpoint, networking: &Networking) -> Result<Endpoint> {
+        let is_set = |value: &&String| *value != NONE;
+        if self.vip.is_some() {
+            let vip = self.vip.as_ref().filter(is_set).map(|vip| resolve(vip));
+            endpoint.vip = vip.transpose().context("invalid --vip")?;
+        }
+        if self.control_plane_endpoint.is_some() {
+            endpoint.control_plane_endpoint = self.control_plane_endpoint.as_ref().filter(is_set).cloned();
+        }
+        if !self.tls_san.is_empty() {
+            endpoint.tls_sans = self.tls_san.iter().filter(is_set).map(|name| name.to_lowercase()).collect();
+        }
+        endpoint.components = self.components.apply(endpoint.components, networking, endpoint.vip)?;
+        if let Some(text) = &endpoint.control_plane_endpoint {
+            ensure!(
+                text.parse::<Authority>().is_ok_and(|it| it.port_u16().is_some() || it.host() == text),
+                "invalid --control-plane-endpoint {text:?}; use HOST or HOST:PORT, without a scheme"
+            );
+        }
+        for name in endpoint.names() {
+            let is_dns_name = names::dns1123_subdomain(name.strip_prefix("*.").unwrap_or(&name)).is_empty();
+            ensure!(
+                is_dns_name || name.parse::<IpAddr>().is_ok(),
+                "{name:?} cannot be in a certificate; use a DNS name or an IP address, without a scheme or port"
+            );
+        }
+        Ok(endpoint)
+    }
+
+    /// Starts the node of this master, if it has one.
+    pub(crate) fn node(&self, config: &MasterConfig, store: &StoreHandle) -> Result<Option<ColocatedNode>> {
+        let start = || {
+            let dir = std::path::absolute(&self.dir)?.join("worker");
+            ColocatedNode::start(config, store, &dir, &self.node_args, &self.worker_arg)
+        };
+        self.node.then(start).transpose()
+    }
+
+    /// Warns about the number of voters. On the first start, also prints the command that joins the next master.
+    pub(crate) async fn print_next_steps(
+        &self,
+        config: &MasterConfig,
+        store: &Store,
+        is_first_start: bool,
+    ) -> Result<()> {
+        let voters = store.members().iter().filter(|(_, kind)| *kind == MemberKind::Voter).count();
+        if voters.is_multiple_of(2) {
+            tracing::warn!(
+                voters,
+                "an even number of masters tolerates no more failures than one fewer; add a master"
+            );
+        }
+        if !is_first_start || voters >= MASTERS_RECOMMENDED {
+            return Ok(());
+        }
+        if systemd::is_stdout_journal() {
+            tracing::info!("to add a master, run `xebec token create --master --print-join-command`");
+            return Ok(());
+        }
+        let token = join_token::generate(&files::read_to_string(&config.pki.join("ca.crt"))?)?;
+        let tokens = MasterTokens::new(config, store.client());
+        let created = tokens.create(&token.parse::<JoinToken>()?.token, DEFAULT_TTL).await;
+        created.map_err(|error| anyhow::anyhow!(error.message))?;
+        let mut flags = String::from(if self.node { " --node" } else { "" });
+        flags.extend(self.node_args.node_taint.iter().map(|taint| format!(" --node-taint {taint}")));
+        let (name, url) = (&config.member.name, &config.member.client_url);
+        Ok(writeln!(
+            std::io::stdout(),
+            "{name} is ready as master {voters} of {MASTERS_RECOMMENDED}. Run this on the next host; the token works \
+             once and expires in {DEFAULT_TTL:#}:\n\n  xebec master --server {url} --token {token}{flags}\n"
+        )?)
+    }
+}

@@ -1,0 +1,146 @@
+//! The virtual IP, which follows the leader lease. The closest counterpart is kube-vip in ARP mode.
+//!
+//! Safety never depends on it: any master may serve any request, so a client that still reaches the previous
+//! holder is served or fails. The address has a lifetime, so the kernel takes it from a killed or paused process.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use apiserver::ApiServer;
+use cluster::bootstrap::master_config::{MasterConfig, VirtualIp};
+use cluster::bootstrap::preflight;
+use cluster::networking::API_PORT;
+use network::arp::Announcer;
+use network::{Links, Subnet};
+use nix::sys::socket::{setsockopt, sockopt};
+use store::StoreHandle;
+use tokio::net::TcpSocket;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+const LIFETIME_SECONDS: u32 = 2;
+/// The interval at which the holder renews and announces the address.
+const RENEW_INTERVAL: Duration = Duration::from_millis(400);
+/// The interval at which the lease is checked, because its renewal after a brief lapse is not signaled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of times per term that a redirection is written. The later ones override a delayed write by the
+/// previous holder.
+const REDIRECTIONS_PER_TERM: u32 = 3;
+const BACKLOG: u32 = 1024;
+
+/// The task that holds the virtual IP while this master holds the leader lease.
+pub(crate) struct VirtualIpHolder {
+    task: JoinSet<()>,
+    stop: CancellationToken,
+}
+
+impl VirtualIpHolder {
+    /// Starts the task, if the cluster has a virtual IP.
+    pub(crate) fn start(
+        config: &MasterConfig,
+        server: &ApiServer,
+        store: StoreHandle,
+    ) -> Result<VirtualIpHolder> {
+        let mut holder = VirtualIpHolder { task: JoinSet::new(), stop: CancellationToken::new() };
+        let mechanism = match config.virtual_ip.clone() {
+            None => return Ok(holder),
+            Some(VirtualIp::OnLink(address)) => {
+                if !config.api_addresses.iter().any(|own| own.ip().is_unspecified() || own.ip() == address) {
+                    server.listen(
+                        listen(address).with_context(|| format!("failed to listen on --vip {address}"))?,
+                    );
+                }
+                let link = preflight::virtual_ip_link(address, config.advertised_ip()?)?;
+                let arp = Announcer::open().context("--vip requires root")?;
+                Mechanism::OnLink { address, link, links: Links::open(None)?, arp }
+            }
+            Some(VirtualIp::Redirected { address, table }) => {
+                let to = SocketAddrV4::new(config.advertised_ip()?, API_PORT);
+                Mechanism::Redirected { from: Subnet::new(address, 32)?, to, table, term: 0, writes: 0 }
+            }
+        };
+        holder.task.spawn(follow_lease(mechanism, store, holder.stop.clone()));
+        Ok(holder)
+    }
+
+    /// Releases the address.
+    pub(crate) async fn stop(self) {
+        self.stop.cancel();
+        self.task.join_all().await;
+    }
+}
+
+/// Listens on an address that this host does not have yet.
+fn listen(address: Ipv4Addr) -> Result<tokio::net::TcpListener> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    setsockopt(&socket, sockopt::IpFreebind, &true)?;
+    socket.bind((address, API_PORT).into())?;
+    Ok(socket.listen(BACKLOG)?)
+}
+
+enum Mechanism {
+    OnLink { address: Ipv4Addr, link: String, links: Links, arp: Announcer },
+    Redirected { from: Subnet, to: SocketAddrV4, table: String, term: u64, writes: u32 },
+}
+
+impl Mechanism {
+    async fn hold(&mut self, held_term: u64) -> Result<()> {
+        match self {
+            Mechanism::OnLink { address, link, links, arp } => {
+                links.lease_address(link, *address, LIFETIME_SECONDS).await?;
+                arp.announce(link, *address).context("failed to send a gratuitous ARP")?;
+            }
+            Mechanism::Redirected { from, to, table, term, writes } => {
+                if std::mem::replace(term, held_term) != held_term {
+                    *writes = 0;
+                }
+                if *writes < REDIRECTIONS_PER_TERM {
+                    let (from, to, table) = (*from, *to, table.clone());
+                    tokio::task::spawn_blocking(move || proxy::redirect::install(&table, from, to)).await??;
+                    *writes += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn release(&self) -> Result<()> {
+        match self {
+            Mechanism::OnLink { address, link, links, .. } => {
+                Ok(links.release_address(link, *address).await?)
+            }
+            // The next holder replaces the rule.
+            Mechanism::Redirected { .. } => Ok(()),
+        }
+    }
+}
+
+async fn follow_lease(mut mechanism: Mechanism, store: StoreHandle, stop: CancellationToken) {
+    let mut changes = store.leader_lease_changes();
+    let (mut renewed, mut is_failing, mut is_stopping) = (None::<Instant>, false, false);
+    loop {
+        let lease = store.leader_lease().filter(|lease| lease.is_self && !lease.remaining.is_zero());
+        let result = match lease.filter(|_| !is_stopping) {
+            Some(lease) if renewed.is_none_or(|at| at.elapsed() >= RENEW_INTERVAL) => {
+                renewed = Some(Instant::now());
+                Some(mechanism.hold(lease.term.0).await)
+            }
+            None if renewed.take().is_some() => Some(mechanism.release().await),
+            _ => None,
+        };
+        if let Some(result) = result {
+            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+            if let (Err(error), false) = (result, was_failing) {
+                tracing::error!(error = format!("{error:#}"), "failed to update the virtual IP");
+            }
+        }
+        if is_stopping {
+            return;
+        }
+        let changed = stop.run_until_cancelled(tokio::time::timeout(POLL_INTERVAL, changes.changed())).await;
+        is_stopping = matches!(changed, None | Some(Ok(Err(_))));
+    }
+}

@@ -1,0 +1,16 @@
+//! A worker process: joins the cluster, then runs the kubelet and the Service proxy of one node and renews their
+//! certificates. The counterparts are `cmd/kubelet/app` and k3s's `pkg/agent`.
+//!
+//! # Invariants
+//! - Configuration is read and validated once, here. The kubelet and the proxy receive plain values.
+//! - If one component exits, the process exits.
+
+mod flags;
+mod master_discovery;
+mod node_ip;
+mod policy_gate;
+mod server;
+mod shutdown;
+
+pub use flags::WorkerArgs;
+pub use server::run;

@@ -1,0 +1,303 @@
+//! `xebec worker`: runs the kubelet and the Service proxy of one node.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use auth::JoinToken;
+use client::Informers;
+use client::tls::{ClientTls, Trust};
+use client::transport::{ConnectConfig, ConnectError, connect, connect_lazy};
+use cluster::bootstrap::join_client::check_servers;
+use cluster::bootstrap::worker_join::{JoinResponse, load_or_join, load_saved, run_dir, saved_name};
+use cluster::components::{CloudProvider, Component};
+use cluster::pki::node_cert_rotation::{CertificateRotator, Purpose};
+use cluster::{files, process, systemd};
+use kubelet::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, Registries, ServerConfig};
+use network::namespace::DEFAULT_DIR as NETNS_DIR;
+use network::{Links, Namespace, Subnet};
+use nix::sys::prctl::set_thp_disable;
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::Uid;
+use proxy::{ProxyConfig, Replaced, policy};
+use rustix::process::{Signal, set_parent_process_death_signal, setpriority_process};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::flags::WorkerArgs;
+use crate::master_discovery::{discover_masters, servers};
+use crate::node_ip::detect_node_ip;
+use crate::policy_gate::PolicyGate;
+use crate::shutdown;
+
+/// The time to wait for a master at startup before running static pods without one.
+const CONNECT_WAIT: Duration = Duration::from_secs(5);
+const DEFAULT_REGISTRIES: &str = "/etc/xebec/registries.yaml";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The listen address of the node's DNS server, on the loopback interface. NodeLocal DNSCache uses the same
+/// address.
+const DNS_LISTEN: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
+
+impl WorkerArgs {
+    fn registries(&self) -> Result<Registries> {
+        let default = Some(Path::new(DEFAULT_REGISTRIES)).filter(|path| path.exists());
+        let Some(path) = self.private_registry.as_deref().or(default).filter(|_| !self.teardown) else {
+            return Ok(Registries::default());
+        };
+        let parsed = Registries::parse(&files::read_to_string(path)?).map_err(anyhow::Error::msg);
+        parsed.with_context(|| format!("invalid registry configuration in {}", path.display()))
+    }
+
+    fn join_token(&self) -> Result<JoinToken> {
+        let token = match (&self.token, &self.token_file) {
+            (Some(token), _) => token.clone(),
+            (None, Some(file)) => files::read_to_string(file)?,
+            (None, None) => {
+                bail!(
+                    "--token is required: this worker has not joined a cluster yet, or its certificate has expired"
+                )
+            }
+        };
+        Ok(token.trim().parse()?)
+    }
+}
+
+/// Runs `xebec worker`.
+pub fn run(args: &WorkerArgs) -> Result<()> {
+    ensure!(
+        Uid::effective().is_root(),
+        "a worker requires root to run containers and configure networking; run with sudo"
+    );
+    if args.colocated {
+        detach_from_master()?;
+    }
+    // With a restrictive inherited umask, non-root containers could not read files that this process and
+    // containerd create for them, such as /etc/hosts and ConfigMap volumes.
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
+    if let Some(name) = &args.netns {
+        // Enter the namespace before the runtime starts, so that all threads inherit it.
+        Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    runtime.block_on(if args.teardown {
+        futures::future::Either::Left(tear_down(args))
+    } else {
+        futures::future::Either::Right(serve(args))
+    })
+}
+
+async fn serve(args: &WorkerArgs) -> Result<()> {
+    let (name, shutdown) = (node_name(args)?, args.shutdown.config()?);
+    // Report a mistake before the join token is spent.
+    args.registries()?;
+    if saved_name(&args.dir).is_none() {
+        check_servers(&args.server)?;
+    }
+    let ip = args.node_ip.map_or_else(|| detect_node_ip(&args.server), Ok)?;
+    let (response, certificates) =
+        load_or_join(&args.dir, &args.server, || args.join_token(), &name, ip).await?;
+    let ca = watch::Sender::new(response.ca.clone());
+    let tls = |pem: &str| ClientTls {
+        trust: Trust::Ca(ca.borrow().clone()),
+        identity: Some((pem.to_owned(), pem.to_owned())),
+    };
+    let config = ConnectConfig {
+        servers: servers(&args.server, &response)?,
+        tls: tls(&certificates.client),
+        bearer_token: None,
+        follow_leader: true,
+        user_agent: format!("xebec-worker/{}", env!("CARGO_PKG_VERSION")),
+        request_timeout: REQUEST_TIMEOUT,
+    };
+    let connection = match connect(config.clone(), CONNECT_WAIT).await {
+        Err(error @ ConnectError::Unreachable { .. }) => {
+            tracing::warn!(%error, "no master is reachable; running static pods only until one is");
+            connect_lazy(config)?
+        }
+        connected => connected?,
+    };
+
+    let stop = CancellationToken::new();
+    let terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (serving, serving_cert) = watch::channel(certificates.serving.clone());
+    client::metrics::extend(store::register_process_metrics);
+    // The kubelet and the proxy share informers, so the node receives each pod event once.
+    let informers = Arc::new(Informers::new(connection.client()));
+    let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert, ca.subscribe())?;
+    kubelet_config.link_subnet = match args.always_overlay {
+        true => Some(Subnet::new(ip, 32)?),
+        // If no link has the address, the kubelet fails to listen on it and reports that.
+        false => Links::open(None)?.link_of(ip).await.ok().map(|(_, subnet)| subnet),
+    };
+    kubelet_config.shutdown = shutdown.clone();
+    let proxy_config = proxy_config(args, &name, ip, &response)?;
+    let mut components: JoinSet<Result<()>> = JoinSet::new();
+    let has_policies = args.switches.apply(response.components.clone()).has(Component::NetworkPolicy);
+    if let (PodNetwork::Bridge { bridge, .. }, true) = (kubelet_config.pod_network.clone(), has_policies) {
+        let gate = policy::Gate::new(&informers);
+        kubelet_config.policy_enforcer = Some(Arc::new(PolicyGate(gate.clone())));
+        let enforcer = policy::run(proxy_config.clone(), bridge, informers.clone(), gate, stop.clone());
+        components.spawn(async move { enforcer.await.context("NetworkPolicy enforcer failed") });
+    } else {
+        policy::teardown()?;
+    }
+    let kubelet = kubelet::run(kubelet_config, informers.clone(), stop.clone());
+    let proxy = proxy::run(proxy_config, informers.clone(), stop.clone());
+    components.spawn(async move { kubelet.await.context("kubelet failed") });
+    components.spawn(async move { proxy.await.context("proxy failed") });
+    let rotator = CertificateRotator {
+        dir: &args.dir,
+        name: &name,
+        client: connection.client(),
+        ca: ca.subscribe(),
+        is_colocated: args.colocated,
+    };
+    let client_rotation =
+        rotator.rotate(Purpose::Client, certificates.client, |pem| Ok(connection.set_tls(&tls(pem))?));
+    let serving_rotation = rotator.rotate(Purpose::Serving, certificates.serving, |pem| {
+        serving.send_replace(pem.to_owned());
+        Ok(())
+    });
+    systemd::notify_ready();
+    // If any component exits, the whole worker exits: a restart is better than a partly working node.
+    let first = tokio::select! {
+        () = shutdown::terminated(terminate, shutdown) => None,
+        _ = interrupt.recv() => None,
+        exited = components.join_next() => exited,
+        error = client_rotation => Some(Ok(Err(error))),
+        error = serving_rotation => Some(Ok(Err(error))),
+        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca) => None,
+    };
+    stop.cancel();
+    let mut outcome = first.transpose()?.unwrap_or(Ok(()));
+    while let Some(exited) = components.join_next().await {
+        outcome = outcome.and(exited?);
+    }
+    informers.stop().await;
+    outcome
+}
+
+async fn tear_down(args: &WorkerArgs) -> Result<()> {
+    let name = node_name(args)?;
+    let Ok((response, certificates)) = load_saved(&args.dir) else {
+        // The worker never joined, so there is nothing to remove.
+        return Ok(());
+    };
+    // Teardown does not depend on the node IP.
+    let ip = args.node_ip.unwrap_or(Ipv4Addr::UNSPECIFIED);
+    let serving_cert = watch::channel(certificates.serving).1;
+    let ca = watch::channel(response.ca.clone()).1;
+    kubelet::teardown(&kubelet_config(args, &name, ip, &response, serving_cert, ca)?).await?;
+    proxy::teardown(DNS_LISTEN).await?;
+    Ok(())
+}
+
+fn node_name(args: &WorkerArgs) -> Result<String> {
+    args.name.clone().or_else(|| saved_name(&args.dir)).map_or_else(process::hostname, Ok)
+}
+
+fn kubelet_config(
+    args: &WorkerArgs,
+    name: &str,
+    ip: Ipv4Addr,
+    response: &JoinResponse,
+    certificate_pem: watch::Receiver<String>,
+    client_ca_pem: watch::Receiver<String>,
+) -> Result<KubeletConfig> {
+    let components = args.switches.apply(response.components.clone());
+    // Network plugins install themselves into the conventional directories, and existing runtimes read those.
+    let cni_dir = |flag: &Option<PathBuf>, conventional: &str| {
+        let is_conventional = !components.has(Component::Cni) || args.container_runtime_endpoint.is_some();
+        let dir = flag.clone().or_else(|| is_conventional.then(|| conventional.into()));
+        dir.map(std::path::absolute).transpose()
+    };
+    let containerd = match &args.container_runtime_endpoint {
+        Some(socket) => Containerd::Endpoint(socket.clone()),
+        None => {
+            let mut managed = ManagedContainerd::debian(run_dir(&args.cluster_id).join(name));
+            managed.plain_http_registries.clone_from(&args.plain_http_registry);
+            managed.registries = args.registries()?;
+            managed.cni_bin_dir = cni_dir(&args.cni_bin_dir, "/opt/cni/bin")?.unwrap_or(managed.cni_bin_dir);
+            Containerd::Managed(managed)
+        }
+    };
+    let server = ServerConfig { port: 10250, certificate_pem, client_ca_pem };
+    // containerd receives these paths and would resolve relative ones against its own working directory.
+    let (root_dir, logs) = (std::path::absolute(&args.dir)?, std::path::absolute(&args.pod_logs_dir)?);
+    let mut config = KubeletConfig::new(name, ip, root_dir, containerd, server);
+    config.cluster_dns = cluster_dns(response)?;
+    config.cluster_domain.clone_from(&response.cluster_domain);
+    config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
+    config.pod_logs_dir = logs;
+    (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());
+    if !components.has(Component::Cni) {
+        config.pod_network = PodNetwork::External;
+    }
+    config.cni_conf_dir = cni_dir(&args.cni_conf_dir, "/etc/cni/net.d")?;
+    config.has_local_path = components.has(Component::LocalPath);
+    config.has_external_cloud_provider = components.cloud_provider == CloudProvider::External;
+    config.provider_id.clone_from(&args.provider_id);
+    if let PodNetwork::Bridge { mtu, .. } = &mut config.pod_network {
+        *mtu = args.pod_mtu.unwrap_or(*mtu);
+    }
+    config.resolv_conf.clone_from(&args.resolv_conf);
+    config.image_dir.clone_from(&args.image_dir);
+    config.static_pods_dir.clone_from(&args.static_pods);
+    if let Some(thresholds) = &args.eviction_hard {
+        config.eviction_hard.clone_from(thresholds);
+    }
+    config.eviction_soft.clone_from(&args.eviction_soft);
+    config.eviction_soft_grace_period.clone_from(&args.eviction_soft_grace_period);
+    config.eviction_pod_grace_max = Duration::from_secs(args.eviction_max_pod_grace_period);
+    config.kube_reserved.clone_from(&args.kube_reserved);
+    config.system_reserved.clone_from(&args.system_reserved);
+    config.image_gc_high_percent = args.image_gc_high_threshold;
+    config.image_gc_low_percent = args.image_gc_low_threshold;
+    config.image_gc_age_min = args.minimum_image_ttl_duration;
+    Ok(config)
+}
+
+fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResponse) -> Result<ProxyConfig> {
+    let resolv_conf = args
+        .resolv_conf
+        .as_deref()
+        .map(files::read_to_string)
+        .transpose()
+        .context("invalid --resolv-conf")?;
+    let components = args.switches.apply(response.components.clone());
+    Ok(ProxyConfig {
+        replaced: Replaced {
+            services: !components.has(Component::Proxy),
+            dns: !components.has(Component::Dns),
+            pod_network: !components.has(Component::Cni),
+        },
+        node_name: name.to_owned(),
+        node_ip: ip,
+        pod_cidr: response.pod_cidr.parse()?,
+        service_cidr: response.service_cidr.parse()?,
+        cluster_domain: response.cluster_domain.clone(),
+        cluster_dns: cluster_dns(response)?,
+        dns_listen: DNS_LISTEN,
+        upstream_dns: resolv_conf.as_deref().map(proxy::nameservers).unwrap_or_default(),
+    })
+}
+
+fn cluster_dns(response: &JoinResponse) -> Result<Ipv4Addr> {
+    match response.cluster_dns {
+        IpAddr::V4(address) => Ok(address),
+        IpAddr::V6(address) => bail!("the cluster DNS address {address} is not IPv4"),
+    }
+}
+
+/// Makes a colocated worker exit with its master, and undoes the master's tuning, which containers would otherwise
+/// inherit.
+fn detach_from_master() -> Result<()> {
+    set_parent_process_death_signal(Some(Signal::TERM)).context("failed to set the parent death signal")?;
+    setpriority_process(None, 0).context("failed to reset the process priority")?;
+    set_thp_disable(false).context("failed to re-enable transparent huge pages")
+}
