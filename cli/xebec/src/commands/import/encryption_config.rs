@@ -6,15 +6,12 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::cipher::{self, DecryptionContext, PaddedBlockDecryptingKey, UnboundCipherKey};
-use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use cluster::files;
-use poly1305::Poly1305;
-use poly1305::universal_hash::KeyInit;
-use salsa20::XSalsa20;
-use salsa20::cipher::{KeyIvInit, StreamCipher};
+use crypto_secretbox::aead::Aead;
+use crypto_secretbox::{KeyInit, XSalsa20Poly1305};
 use serde_json::Value;
 
 const PREFIX: &str = "k8s:enc:";
@@ -95,14 +92,7 @@ fn open_gcm(secret: &[u8], key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     Some(cipher.open_in_place(nonce, Aad::from(key), &mut body.to_vec()).ok()?.to_vec())
 }
 
-/// NaCl's secretbox: the first 32 bytes of the key stream are the Poly1305 key.
 fn open_secretbox(secret: &[u8], _key: &[u8], data: &[u8]) -> Option<Vec<u8>> {
-    let (nonce, rest) = data.split_at_checked(24)?;
-    let (tag, body) = rest.split_at_checked(16)?;
-    let mut stream = XSalsa20::new_from_slices(secret, nonce).ok()?;
-    let (mut mac_key, mut plain) = (poly1305::Key::default(), body.to_vec());
-    stream.apply_keystream(&mut mac_key);
-    verify_slices_are_equal(&Poly1305::new(&mac_key).compute_unpadded(body), tag).ok()?;
-    stream.apply_keystream(&mut plain);
-    Some(plain)
+    let (nonce, sealed) = data.split_first_chunk::<24>()?;
+    XSalsa20Poly1305::new_from_slice(secret).ok()?.decrypt(nonce.into(), sealed).ok()
 }
