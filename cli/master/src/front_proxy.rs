@@ -1,8 +1,8 @@
 //! The front-proxy CA and client certificate, with which masters authenticate to extension API servers. The
 //! upstream counterparts are kubeadm's `front-proxy-ca` and `front-proxy-client`.
 //!
-//! The CA is derived from the key of the API CA instead of being stored. All masters therefore have the same one,
-//! also in a cluster that an earlier release created. Its key is Ed25519, whose signatures are deterministic.
+//! The CA is derived from the key of the API CA instead of being stored. All masters therefore have the same one.
+//! Its key is Ed25519, whose signatures are deterministic.
 
 use std::path::Path;
 

@@ -72,7 +72,7 @@ pub(crate) async fn discover_masters(
 }
 
 /// Fetches the CA bundle. The ConfigMap `kube-root-ca.crt` has it too, but the right to edit ConfigMaps must not
-/// decide whom a kubelet trusts. A master of an earlier release does not serve the bundle.
+/// decide whom a kubelet trusts.
 async fn ca_bundle(connection: &Connection) -> Option<String> {
     let request = Request::get(CERTIFICATES_PATH).body(Vec::new()).ok()?;
     let Bundle { ca } = connection.client().request::<Bundle>(request).await.ok()?;

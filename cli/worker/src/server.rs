@@ -98,8 +98,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         check_servers(&args.server)?;
     }
     let ip = args.node_ip.map_or_else(|| detect_node_ip(&args.server), Ok)?;
-    let (response, certificates) =
-        load_or_join(&args.dir, &args.server, || args.join_token(), &name, ip).await?;
+    let (response, certificates) = load_or_join(&args.dir, &args.server, || args.join_token(), &name).await?;
     let ca = watch::Sender::new(response.ca.clone());
     let tls = |pem: &str| ClientTls {
         trust: Trust::Ca(ca.borrow().clone()),

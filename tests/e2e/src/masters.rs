@@ -117,7 +117,7 @@ impl Masters {
         ready.map(drop).with_context(|| format!("log of {}:\n{}", self.name(host), self.log(host)))
     }
 
-    /// Creates a cluster of the first three hosts, in the way that every release of `program` supports.
+    /// Creates a cluster of the first three hosts that runs `program`.
     pub fn create(&mut self, program: &Path, flags: &[&str]) -> Result<()> {
         let named = [0, 1, 2].map(|host| format!("{}={}", self.name(host), self.address(host))).join(",");
         self.spawn(0, program, "master", &[&["--new-cluster", "--masters", &named], flags].concat())?;

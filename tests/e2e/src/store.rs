@@ -67,7 +67,7 @@ impl Release {
         Release::of(binary()?)
     }
 
-    /// Returns the earlier release named by `$XEBEC_PREVIOUS`, if set.
+    /// Returns the release named by `$XEBEC_PREVIOUS`, if set.
     pub fn previous() -> Result<Option<Release>> {
         let Some(binary) = std::env::var_os("XEBEC_PREVIOUS").map(PathBuf::from) else { return Ok(None) };
         ensure!(binary.exists(), "XEBEC_PREVIOUS={} does not exist", binary.display());

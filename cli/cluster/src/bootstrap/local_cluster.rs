@@ -35,7 +35,7 @@ pub struct Cluster {
     /// Whether the cluster has a bridge, which requires root.
     pub bridged: bool,
     /// Absent while the defaults apply; see [`Cluster::components`].
-    #[serde(default, rename = "components")]
+    #[serde(rename = "components")]
     pub saved_components: Option<Components>,
 }
 

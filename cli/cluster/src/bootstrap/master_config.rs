@@ -31,13 +31,10 @@ pub struct MasterConfig {
     #[serde(rename = "ranges")]
     pub networking: Networking,
     /// Further DNS names and IP addresses in the serving certificate. No node may have one of these names.
-    #[serde(default)]
     pub tls_sans: Vec<String>,
     /// The address that this master takes while it holds the leader lease.
-    #[serde(default)]
     pub virtual_ip: Option<VirtualIp>,
     /// The built-in components that the cluster uses.
-    #[serde(default)]
     pub components: Components,
 }
 

@@ -6,14 +6,11 @@
 //! Node. A worker registers its Node only after it has saved its certificate, so an interrupted join can be
 //! repeated.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use auth::JoinToken;
-use client::tls::{ClientTls, Trust};
-use client::transport::{get, request_once};
 use http::Uri;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -24,9 +21,6 @@ use crate::components::Components;
 use crate::files;
 use crate::pki::node_cert_rotation::NodeCertificates;
 use crate::pki::x509::{self, CertKeyPair, Subject};
-
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The body of a join request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -57,7 +51,6 @@ pub struct JoinResponse {
     /// The CIDR that contains every node's pod CIDR.
     pub pod_cidr: String,
     /// The built-in components that the cluster uses.
-    #[serde(default)]
     pub components: Components,
 }
 
@@ -78,40 +71,6 @@ pub async fn join(
     Ok((response, pair))
 }
 
-/// Fails if another live host is using the node name, since both would run that node's pods. Masters of
-/// earlier releases sign for an existing Node.
-pub(crate) async fn ensure_name_available(
-    servers: &[Uri],
-    (response, pair): &(JoinResponse, CertKeyPair),
-    name: &str,
-    ip: Ipv4Addr,
-) -> Result<()> {
-    let identity = Some((pair.cert.clone(), pair.key.clone()));
-    let tls = ClientTls { trust: Trust::Ca(response.ca.clone()), identity };
-    for server in servers {
-        let request = get(server, &format!("/api/v1/nodes/{name}"))?;
-        let pending = request_once(&tls, None, request, RESPONSE_BYTES_MAX);
-        let Ok(Ok((_, node))) = tokio::time::timeout(REQUEST_TIMEOUT, pending).await else { continue };
-        // The usual response is NotFound.
-        let node: Value = serde_json::from_slice(&node).unwrap_or_default();
-        if let Some(address) = conflicting_address(&node, ip) {
-            bail!(
-                "node {name} already exists at {address} and is Ready; choose another name with --name NAME, or \
-                 delete the old node if its host is gone (kubectl delete node {name})"
-            );
-        }
-        return Ok(());
-    }
-    Ok(())
-}
-
-/// Returns the node's address if it is Ready and the address differs from `ip`.
-fn conflicting_address(node: &Value, ip: Ipv4Addr) -> Option<&str> {
-    let mut addresses = node["status"]["addresses"].as_array()?.iter();
-    let address = addresses.find(|address| address["type"] == "InternalIP")?["address"].as_str()?;
-    (is_ready(node) && address != ip.to_string()).then_some(address)
-}
-
 /// Returns true if the Node's Ready condition is `True`.
 pub fn is_ready(node: &Value) -> bool {
     let conditions = node["status"]["conditions"].as_array();
@@ -125,7 +84,6 @@ pub async fn load_or_join(
     servers: &[Uri],
     token: impl FnOnce() -> Result<JoinToken>,
     name: &str,
-    ip: Ipv4Addr,
 ) -> Result<(JoinResponse, NodeCertificates)> {
     if let Ok((response, certificates)) = load_saved(dir)
         && certificates.are_valid(OffsetDateTime::now_utc())
@@ -133,10 +91,7 @@ pub async fn load_or_join(
         ensure_same_name(dir, name)?;
         return Ok((response, certificates));
     }
-    let joined = join(servers, &token()?, name).await?;
-    // Check before saving anything, because the next start would skip this check.
-    ensure_name_available(servers, &joined, name, ip).await?;
-    let (response, pair) = joined;
+    let (response, pair) = join(servers, &token()?, name).await?;
     let certificates = save(dir, &response, &pair)?;
     Ok((response, certificates))
 }
@@ -175,29 +130,4 @@ pub fn load_saved(dir: &Path) -> Result<(JoinResponse, NodeCertificates)> {
 /// short.
 pub fn run_dir(cluster_id: &str) -> PathBuf {
     Path::new("/run/xebec").join(cluster_id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn node_name_conflicts_while_another_host_is_ready() {
-        let node = |ready: &str| {
-            serde_json::json!({"status": {
-                "conditions": [{"type": "Ready", "status": ready}],
-                "addresses": [
-                    {"type": "Hostname", "address": "debian"},
-                    {"type": "InternalIP", "address": "10.0.0.5"},
-                ],
-            }})
-        };
-        let (local, other) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
-        assert_eq!(conflicting_address(&node("True"), other), Some("10.0.0.5"));
-        // The worker lost its disk, or another host replaces it.
-        assert_eq!(conflicting_address(&node("True"), local), None);
-        assert_eq!(conflicting_address(&node("Unknown"), other), None);
-        let missing = serde_json::json!({"kind": "Status", "status": "Failure", "code": 404});
-        assert_eq!(conflicting_address(&missing, other), None);
-    }
 }

@@ -83,13 +83,7 @@ pub struct NodeCertificates {
 impl NodeCertificates {
     /// Reads the certificates from a worker's directory.
     pub fn read(dir: &Path) -> Result<NodeCertificates> {
-        let read = |purpose: Purpose| {
-            let saved = files::read_to_string(&dir.join(purpose.file()));
-            // Earlier releases stored a single certificate for both purposes.
-            saved.or_else(|_| {
-                x509::read_pair(&dir.join("node.crt"), &dir.join("node.key")).map(|pair| pair.pem())
-            })
-        };
+        let read = |purpose: Purpose| files::read_to_string(&dir.join(purpose.file()));
         Ok(NodeCertificates { client: read(Purpose::Client)?, serving: read(Purpose::Serving)? })
     }
 
@@ -279,12 +273,9 @@ mod tests {
         assert!(NodeCertificates::read(dir).is_err());
         let ca = CertificateAuthority::load_or_create(dir, "ca", "test", now)?;
         let pair = ca.issue(&Subject::default(), LEAF_LIFETIME, now)?;
-        // The file layout of earlier releases.
-        x509::write_pair(dir, "node", &pair)?;
-        let old = NodeCertificates::read(dir)?;
         let saved = NodeCertificates::joined(dir, &pair)?;
         let read = NodeCertificates::read(dir)?;
-        assert_eq!([&old.client, &old.serving, &read.client, &read.serving], [&saved.client; 4]);
+        assert_eq!([&read.client, &read.serving], [&saved.client; 2]);
         assert!(read.are_valid(now) && read.are_valid(now + LEAF_LIFETIME - time::Duration::SECOND));
         assert!(!read.are_valid(now + LEAF_LIFETIME));
         Ok(())

@@ -169,7 +169,6 @@ async fn query_master(
         let (status, leader, version, backups) =
             tokio::join!(admin.status(url), admin.leader(url), admin.version(url), backups);
         member["version"] = version.unwrap_or_default();
-        // An earlier release does not serve this.
         member["backups"] = serde_json::from_slice(&backups.unwrap_or_default()).unwrap_or_default();
         anyhow::Ok((failed_checks, status?, leader.ok()))
     };

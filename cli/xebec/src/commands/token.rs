@@ -108,7 +108,7 @@ async fn create(masters: &Masters, options: &Create) -> Result<(Value, String)> 
         let ttl_seconds = options.ttl.unwrap_or(master_tokens::DEFAULT_TTL).as_secs();
         let request =
             TokenRequest::Create { token: token.parse::<JoinToken>()?.token.to_string(), ttl_seconds };
-        call(&admin, &request).await?.context("this master's release has no master tokens; upgrade it")?;
+        call(&admin, &request).await?;
     } else {
         let expiration = match options.ttl.unwrap_or(WORKER_TTL) {
             SignedDuration::ZERO => None,
@@ -125,15 +125,12 @@ async fn create(masters: &Masters, options: &Create) -> Result<(Value, String)> 
     Ok((value, if options.print_join_command { command } else { token }))
 }
 
-/// Sends a request for master tokens and returns those that existed before it, or `None` from an earlier release.
-async fn call(admin: &Admin, request: &TokenRequest) -> Result<Option<Vec<TokenInfo>>> {
+/// Sends a request for master tokens and returns those that existed before it.
+async fn call(admin: &Admin, request: &TokenRequest) -> Result<Vec<TokenInfo>> {
     let request = serde_json::to_value(request)?;
     let (status, response) = admin.request_any(Method::POST, MASTER_TOKENS_PATH, Some(&request)).await?;
-    if status == StatusCode::NOT_FOUND {
-        return Ok(None);
-    }
     ensure!(status.is_success(), "{}", response["message"].as_str().unwrap_or(status.as_str()));
-    Ok(Some(serde_json::from_value(response)?))
+    Ok(serde_json::from_value(response)?)
 }
 
 async fn list(admin: &Admin) -> Result<(Value, String)> {
@@ -145,7 +142,7 @@ async fn list(admin: &Admin) -> Result<(Value, String)> {
         [id, role.to_owned(), expiration.map_or_else(|| "never".to_owned(), |at| format!("{at:.0}")), state]
     };
     let mut rows = vec![["ID", "JOINS", "EXPIRES", "STATE"].map(str::to_owned)];
-    for token in call(admin, &TokenRequest::List).await?.unwrap_or_default() {
+    for token in call(admin, &TokenRequest::List).await? {
         rows.push(row(token.id, "master", Some(token.expiration), token.used_by));
     }
     let path = format!("{SECRETS_PATH}?fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken");
@@ -166,7 +163,7 @@ async fn delete(admin: &Admin, token: &str) -> Result<(Value, String)> {
     };
     let not_found = || format!("token {id:?} not found; run `xebec token list` for the IDs");
     ensure!(id.bytes().all(|byte| byte.is_ascii_alphanumeric()), not_found());
-    let masters = call(admin, &TokenRequest::Delete { id: id.clone() }).await?.unwrap_or_default();
+    let masters = call(admin, &TokenRequest::Delete { id: id.clone() }).await?;
     if masters.iter().all(|token| token.id != id) {
         let path = format!("{SECRETS_PATH}/bootstrap-token-{id}");
         let (status, response) = admin.request_any(Method::DELETE, &path, None).await?;

@@ -116,7 +116,7 @@ fn peer_url_update() -> Result<()> {
 fn two_releases() -> Result<()> {
     let new = Release::present()?;
     let old = Release::previous()?.unwrap_or_else(|| {
-        note("XEBEC_PREVIOUS is not set: using the current binary, one feature level lower, as the earlier release");
+        note("XEBEC_PREVIOUS is not set: using the current binary, one feature level lower, as the old release");
         new.below()
     });
     let dir = tempfile::Builder::new().prefix("xebec-releases-").tempdir()?;

@@ -65,13 +65,6 @@ fn under_load() -> Result<()> {
     let steps = [(0, &new), (0, &old), (0, &new), (1, &new), (2, &new), (0, &old), (1, &old), (2, &old)];
     let mut written = Vec::new();
     for (step, (host, program)) in steps.into_iter().enumerate() {
-        if step == 5 {
-            masters.run(0, &["snapshot", "new-recovery-key", "--dir", &dir])?.ok()?;
-            eventually("Secrets are encrypted", TIMEOUT, || {
-                masters.run(0, &["secrets-encrypt", "enable", "--dir", &dir])?.ok()
-            })?;
-            masters.run(0, &["secrets-encrypt", "disable", "--dir", &dir])?.ok()?;
-        }
         written.extend(replace(&mut masters, host, program, step).with_context(|| format!("step {step}"))?);
     }
     for host in 0..3 {
