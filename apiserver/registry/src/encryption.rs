@@ -34,7 +34,7 @@ use crate::store_errors::{read_error, write_error};
 /// The prefix of the keys whose values are encrypted.
 const ENCRYPTED_PREFIX: &str = "/registry/core/secrets/";
 /// The key of the [`Policy`]. It is an ordinary key, so that backups in etcd's format keep it.
-const POLICY_KEY: &str = "/xebec/secrets-encryption";
+pub const POLICY_KEY: &str = "/xebec/secrets-encryption";
 /// The number of values that a scan handles before it yields.
 const PAGE: u64 = 256;
 /// The pause between two rewrites, which leaves the store and the watchers room for other work.
@@ -52,13 +52,26 @@ pub struct Policy {
 /// The root keys of one master.
 #[derive(Clone, Debug, Default)]
 pub struct Keyring {
-    /// The keys that this master can use.
+    /// The keys that this master can use, oldest first.
     pub roots: Vec<RootKey>,
-    /// The root key to encrypt with while the store has no policy, or `None` to write plaintext until then.
-    pub initial: Option<RootKeyId>,
 }
 
 impl Keyring {
+    /// Returns the policy in effect, given the value of [`POLICY_KEY`]. Until one is stored, Secrets are encrypted
+    /// under the oldest root key.
+    pub fn policy(&self, stored: Option<&[u8]>) -> Result<Policy, EncryptionError> {
+        if let Some(stored) = stored {
+            return serde_json::from_slice(stored).map_err(|_| EncryptionError::InvalidPolicy);
+        }
+        let root = self.roots.first().ok_or(EncryptionError::NoKeys)?.id();
+        Ok(Policy { enabled: true, key: DataKeyId { root, generation: 1 } })
+    }
+
+    /// Returns the root key `id`.
+    pub fn root(&self, id: RootKeyId) -> Result<&RootKey, EncryptionError> {
+        self.roots.iter().find(|root| root.id() == id).ok_or(EncryptionError::MissingKey(id))
+    }
+
     /// Checks that `kv` is plaintext or that it decrypts.
     pub fn verify(&self, kv: &KeyValue) -> Result<(), EncryptionError> {
         self.decrypt(kv).map(drop)
@@ -74,8 +87,10 @@ impl Keyring {
 
     /// Returns the value of `kv` as a store without a policy holds it.
     pub fn encrypt_initial(&self, kv: &KeyValue) -> Result<Bytes, EncryptionError> {
-        let Some(root) = self.initial.filter(|_| is_covered(&kv.key)) else { return Ok(kv.value.clone()) };
-        envelope::seal(&self.roots, DataKeyId { root, generation: 1 }, &kv.key, &kv.value).map(Bytes::from)
+        if !is_covered(&kv.key) {
+            return Ok(kv.value.clone());
+        }
+        envelope::seal(&self.roots, self.policy(None)?.key, &kv.key, &kv.value).map(Bytes::from)
     }
 }
 
@@ -118,20 +133,16 @@ impl Encryption {
         self.keyring.read().roots.iter().map(RootKey::id).collect()
     }
 
-    /// Returns the policy in this member's state and the revision at which it was stored. There is none in an
-    /// upgraded cluster until every master can decrypt.
-    pub fn policy(&self) -> Result<(Option<Policy>, Revision), ReadError> {
-        let Some(kv) = self.raw.range_local(&Range::now(KeyRange::key(POLICY_KEY)))?.kvs.pop() else {
-            let first = |root| Policy { enabled: true, key: DataKeyId { root, generation: 1 } };
-            return Ok((self.keyring.read().initial.map(first), Revision(0)));
-        };
-        let policy = serde_json::from_slice(&kv.value)
-            .map_err(|error| ReadError::Unavailable(format!("invalid value in {POLICY_KEY}: {error}")))?;
-        Ok((Some(policy), kv.mod_revision))
+    /// Returns the policy in this member's state, and the revision at which it was stored or 0 for the default.
+    pub fn policy(&self) -> Result<(Policy, Revision), ReadError> {
+        let stored = self.raw.range_local(&Range::now(KeyRange::key(POLICY_KEY)))?.kvs.pop();
+        let policy = self.keyring.read().policy(stored.as_ref().map(|kv| &kv.value[..]));
+        let policy = policy.map_err(|error| ReadError::Unavailable(error.to_string()))?;
+        Ok((policy, stored.map_or(Revision(0), |kv| kv.mod_revision)))
     }
 
     /// Like [`Encryption::policy`], but linearizable.
-    pub async fn latest_policy(&self) -> Result<(Option<Policy>, Revision), ApiError> {
+    pub async fn latest_policy(&self) -> Result<(Policy, Revision), ApiError> {
         let reached = self.raw.barrier(Consistency::Linearizable, READ_TIMEOUT).await;
         reached.and_then(|_| self.policy()).map_err(|error| read_error(&error))
     }
@@ -207,7 +218,8 @@ impl Encryption {
     }
 
     fn active_key(&self) -> Result<Option<DataKeyId>, ReadError> {
-        Ok(self.policy()?.0.filter(|policy| policy.enabled).map(|policy| policy.key))
+        let (policy, _) = self.policy()?;
+        Ok(policy.enabled.then_some(policy.key))
     }
 
     fn encrypt(&self, with: Option<DataKeyId>, key: &[u8], value: &Bytes) -> Result<Bytes, EncryptionError> {

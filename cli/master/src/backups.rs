@@ -11,9 +11,9 @@ use apimachinery::ApiError;
 use apiserver::{Extension, ExtensionHandler};
 use async_trait::async_trait;
 use bytes::Bytes;
-use cluster::backup::cluster_keys::ClusterKeys;
 use cluster::backup::location::Location;
 use cluster::backup::recovery_key::{Recipient, STORE_KEY};
+use cluster::backup::sealed;
 use cluster::backup::series::Series;
 use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::bootstrap::master_config::MasterConfig;
@@ -105,7 +105,7 @@ impl Backups {
 
     async fn publish_recovery_key(&self) -> Result<()> {
         if self.store.get(STORE_KEY).await?.is_none()
-            && let Ok(Some(first)) = Recipient::current(None, &self.pki)
+            && let Ok(first) = Recipient::current(None, &self.pki)
         {
             let put = Op::put(STORE_KEY, first.to_string());
             self.store.txn(Txn::new().when([Compare::absent(STORE_KEY)]).and_then([put])).await?;
@@ -158,19 +158,9 @@ impl Backups {
     /// Starts a backup that includes every acknowledged write.
     async fn take(&self) -> Result<(Revision, BoxStream<'static, io::Result<Bytes>>)> {
         // The read is linearizable, so it also brings this member up to date.
-        let stored = self.store.get(STORE_KEY).await.context("this master has no quorum")?;
-        let recipient = Recipient::current(stored.as_ref().map(|kv| &kv.value[..]), &self.pki)?;
-        let Some(recipient) = recipient else { return Ok(self.source.stream(&[])) };
-        let (source, pki) = (self.source.clone(), self.pki.clone());
-        let start = move || {
-            let keys = ClusterKeys::read(&pki)?;
-            let started = source.stream(&keys.seal(recipient)?);
-            // A root key that was added meanwhile may already encrypt Secrets in this state.
-            let is_current = ClusterKeys::read(&pki)?.text("encryption-keys") == keys.text("encryption-keys");
-            ensure!(is_current, "the cluster's keys changed during the backup; try again");
-            Ok(started)
-        };
-        tokio::task::spawn_blocking(start).await?
+        self.store.get(STORE_KEY).await.context("this master has no quorum")?;
+        let snapshot = self.source.snapshot();
+        Ok((snapshot.revision(), sealed::seal(snapshot, &self.pki).await?))
     }
 }
 
@@ -212,8 +202,7 @@ struct RecoveryKeyHandler(Client);
 impl ExtensionHandler for RecoveryKeyHandler {
     async fn handle(&self, body: &[u8]) -> Result<Value, ApiError> {
         let recipient = String::from_utf8_lossy(body).parse::<Recipient>();
-        let usable = recipient.and_then(|recipient| recipient.seal(&[]).map(|_| recipient));
-        let recipient = usable.map_err(|error| ApiError::bad_request(error.to_string()))?;
+        let recipient = recipient.map_err(|error| ApiError::bad_request(error.to_string()))?;
         let written = self.0.put(STORE_KEY, recipient.to_string()).await;
         written.map_err(|error| registry::store_errors::write_error(&error))?;
         tracing::info!(id = recipient.id(), "recovery key replaced");
@@ -230,7 +219,7 @@ impl ExtensionHandler for StatusHandler {
         let range = store::Range::now(store::KeyRange::key(STORE_KEY));
         let stored = backups.store.handle().range_local(&range).map_err(unavailable)?.kvs.pop();
         let recipient = Recipient::current(stored.as_ref().map(|kv| &kv.value[..]), &backups.pki);
-        let recovery_key = recipient.map_err(unavailable)?.map(|recipient| recipient.id());
+        let recovery_key = recipient.ok().map(|recipient| recipient.id());
         let status = BackupStatus { recovery_key, ..backups.status.borrow().clone() };
         serde_json::to_value(status).map_err(ApiError::internal)
     }

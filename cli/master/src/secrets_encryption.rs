@@ -1,5 +1,5 @@
 //! A master's part in the encryption of Secrets: the endpoint behind `xebec secrets-encrypt`, and the loop that
-//! enables encryption after an upgrade and re-encrypts. See [`registry::encryption`].
+//! re-encrypts. See [`registry::encryption`].
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -10,11 +10,10 @@ use anyhow::{Result, anyhow};
 use apimachinery::ApiError;
 use apiserver::ExtensionHandler;
 use async_trait::async_trait;
-use cluster::clients::admin::Admin;
-use cluster::clients::secrets_encrypt::{self, Report, Request};
+use cluster::clients::secrets_encrypt::{Report, Request};
 use cluster::pki::encryption_keys;
-use registry::encryption::{DataKeyId, Encryption, Policy};
-use store::{Revision, StoreHandle};
+use registry::encryption::{Encryption, Policy};
+use store::StoreHandle;
 use tokio::sync::{Mutex, Notify};
 
 /// The interval at which the key file is reloaded and the lease holder looks for Secrets to rewrite.
@@ -57,41 +56,16 @@ impl SecretsEncryption {
 
     async fn reconcile(&self) -> Result<()> {
         self.encryption.set_keyring(encryption_keys::load(&self.pki.lock().await)?);
-        let policy = self.encryption.policy()?.0;
-        if let Some(Policy { enabled: true, key }) = policy
-            && !self.encryption.root_keys().contains(&key.root)
-        {
+        let (Policy { enabled, key }, _) = self.encryption.policy()?;
+        if enabled && !self.encryption.root_keys().contains(&key.root) {
             return Err(registry::encryption::EncryptionError::MissingKey(key.root).into());
         }
         if !self.raw.leader_lease().is_some_and(|lease| lease.is_self) {
             return Ok(());
         }
-        if policy.is_none() {
-            self.enable_after_upgrade().await?;
-        }
         let secrets = self.encryption.reencrypt().await.map_err(|error| anyhow!(error.message))?;
         if secrets > 0 {
             tracing::info!(secrets, "Secrets re-encrypted");
-        }
-        Ok(())
-    }
-
-    /// Enables encryption if every master is running and has a common root key. An earlier release does not
-    /// serve the endpoint, and so holds it back.
-    async fn enable_after_upgrade(&self) -> Result<()> {
-        let urls: Vec<String> =
-            self.raw.status().members.into_iter().map(|(member, _)| member.client_url).collect();
-        let admin = Admin::new(&self.pki.lock().await, std::iter::empty())?;
-        let mut common = self.encryption.root_keys();
-        for url in &urls {
-            let report = secrets_encrypt::call(&admin, url, &Request::Status).await;
-            let report = report.map_err(|error| error.context("waiting until every master can decrypt"))?;
-            common.retain(|root| report.root_keys.contains(root));
-        }
-        let root = *common.first().ok_or_else(|| anyhow!("the masters have no root key in common"))?;
-        let policy = Policy { enabled: true, key: DataKeyId { root, generation: 1 } };
-        if self.encryption.set_policy(policy, Revision(0)).await.map_err(|error| anyhow!(error.message))? {
-            tracing::info!(key = %policy.key, "encryption of Secrets enabled");
         }
         Ok(())
     }

@@ -31,13 +31,12 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use store_api::{KeyValue, LogIndex, Member, MemberId, ReadError, Revision, TimeError, WrittenAt};
 pub use store_backup::BackupError;
 pub use store_backup::content::REVISION_BUMP;
 use store_backup::{Content, etcd};
 use store_env::real::RealDisk;
-use store_mvcc::{Mvcc, Search, SnapshotReader, View};
+use store_mvcc::{Mvcc, Pin, Search, SnapshotReader, View};
 use store_raft::backup as raft;
 
 use crate::bootstrap::cluster::format_cluster_id;
@@ -47,8 +46,8 @@ use crate::replica;
 
 /// Distinguishes an attachment from the Raft metadata that a member's own snapshots carry in the same place.
 const ATTACHMENT_PREFIX: &[u8] = b"xebec:attachment:";
-/// The approximate size of the pieces of a streamed backup.
-const FRAME_BYTES: usize = 64 << 10;
+/// The amount that is read from a backup at a time.
+const READ_BYTES: usize = 64 << 10;
 
 /// The file format of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,13 +76,38 @@ pub(crate) async fn encode(view: &View, format: Format) -> Result<Vec<u8>, Backu
     }
 }
 
-fn frames(view: &View, attachment: &[u8]) -> BoxStream<'static, io::Result<Bytes>> {
-    let writer = view.snapshot([ATTACHMENT_PREFIX, attachment].concat().into(), FRAME_BYTES);
-    let frames = stream::try_unfold(writer, |mut writer| async move {
-        tokio::task::yield_now().await;
-        Ok(writer.next().await.map_err(io::Error::other)?.map(|frame| (frame, writer)))
-    });
-    frames.boxed()
+/// The state at one revision with its history, which stays readable while the store moves on.
+pub struct Snapshot {
+    view: View,
+    _pin: Option<Pin>,
+}
+
+impl Snapshot {
+    /// Returns the revision.
+    pub fn revision(&self) -> Revision {
+        self.view.revision()
+    }
+
+    /// Returns the number of live keys.
+    pub fn key_count(&self) -> u64 {
+        self.view.key_count()
+    }
+
+    /// Returns the number of leases.
+    pub fn lease_count(&self) -> usize {
+        self.view.leases().len()
+    }
+
+    /// Returns the value of a live key.
+    pub fn get(&self, key: &str) -> Option<Bytes> {
+        self.view.get(key.as_bytes()).map(|kv| kv.value.clone())
+    }
+
+    /// Writes a [`Format::Native`] backup a frame at a time, and returns its size. Every call writes the same bytes.
+    /// It blocks the thread, so it belongs in `spawn_blocking`.
+    pub fn write_blocking(&self, out: &mut (dyn io::Write + Send)) -> io::Result<u64> {
+        futures::executor::block_on(raft::write_frames(&self.view, out))
+    }
 }
 
 /// Takes backups of a running member. It keeps the data directory locked, like a [`Client`](crate::Client).
@@ -91,11 +115,10 @@ fn frames(view: &View, attachment: &[u8]) -> BoxStream<'static, io::Result<Bytes
 pub struct BackupSource(pub(crate) Arc<dyn raft::Backups>);
 
 impl BackupSource {
-    /// Returns the revision that this member has applied, and a [`Format::Native`] backup of it that is encoded as
-    /// it is read. The backup carries `attachment`, which [`State::parse_with_attachment`] returns.
-    pub fn stream(&self, attachment: &[u8]) -> (Revision, BoxStream<'static, io::Result<Bytes>>) {
-        let (view, _pin) = self.0.view();
-        (view.revision(), frames(&view, attachment))
+    /// Returns the state that this member has applied.
+    pub fn snapshot(&self) -> Snapshot {
+        let (view, pin) = self.0.view();
+        Snapshot { view, _pin: Some(pin) }
     }
 }
 
@@ -131,7 +154,8 @@ impl State {
         Ok(State::parse_with_attachment(bytes)?.0)
     }
 
-    /// Like [`State::parse`], but also returns the backup's attachment, which is empty if it has none.
+    /// Like [`State::parse`], but also returns what release 0.2.0 attached to the backups of a cluster. It is
+    /// empty for any other backup.
     pub fn parse_with_attachment(bytes: &[u8]) -> Result<(State, Vec<u8>), BackupError> {
         let mut reader = SnapshotReader::new();
         reader.push(bytes)?;
@@ -139,9 +163,20 @@ impl State {
         Ok((State(state), extra.strip_prefix(ATTACHMENT_PREFIX).unwrap_or_default().to_vec()))
     }
 
-    /// Encodes the state as a [`Format::Native`] backup that carries `attachment`. A restore ignores it.
-    pub async fn encode_with_attachment(&self, attachment: &[u8]) -> Result<Vec<u8>, BackupError> {
-        Ok(frames(&self.0.view(), attachment).map_ok(Vec::from).try_concat().await?)
+    /// Like [`State::parse`], for a backup that is not in memory.
+    pub fn read(backup: &mut dyn io::Read) -> Result<State, BackupError> {
+        let (mut reader, mut buffer) = (SnapshotReader::new(), vec![0; READ_BYTES]);
+        loop {
+            match backup.read(&mut buffer)? {
+                0 => return Ok(State(reader.finish()?.0)),
+                length => reader.push(&buffer[..length])?,
+            }
+        }
+    }
+
+    /// Returns the state as a [`Snapshot`].
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot { view: self.0.view(), _pin: None }
     }
 
     /// Returns the latest revision.

@@ -30,6 +30,12 @@ pub enum EncryptionError {
     /// The value was modified, or moved from another key.
     #[error("failed to decrypt {0}: the value is damaged or belongs to another key")]
     Inauthentic(String),
+    /// The keyring is empty.
+    #[error("there is no root key for Secrets")]
+    NoKeys,
+    /// The stored policy is malformed.
+    #[error("the encryption policy in the store is invalid")]
+    InvalidPolicy,
     /// A root key is malformed.
     #[error("a root key must be 64 hexadecimal digits")]
     InvalidKey,
@@ -81,6 +87,11 @@ impl RootKey {
     /// Derives a root key from another secret, which it does not reveal.
     pub fn derived_from(secret: &[u8]) -> RootKey {
         RootKey::new(derive(secret, b"xebec root key"))
+    }
+
+    /// Returns the secret with which the holders of this key open backups. It does not reveal this key.
+    pub fn backup_secret(&self) -> [u8; 32] {
+        derive(&self.secret, b"xebec backup key")
     }
 
     /// Returns the key's fingerprint.

@@ -1,31 +1,68 @@
-//! A verified backup in memory.
+//! A backup in memory, in any of the formats that Xebec reads.
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
+use registry::migration::Layout;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use store::backup::{Backup, Format, State};
 
+use crate::backup::cluster_keys::ClusterKeys;
 use crate::backup::location::Location;
-use crate::backup::recovery_key::Recipient;
-use crate::backup::series;
+use crate::backup::recovery_key::RecoveryKey;
+use crate::backup::sealed::{self, Summary};
+use crate::backup::{attachment, series};
+use crate::pki::encryption_keys;
 
-/// The bytes of a backup and its verified contents.
+/// How to open a backup.
+#[derive(Debug, Default)]
+pub struct ReadOptions {
+    /// The operator's key. A backup that is encrypted to another one is an error.
+    pub recovery_key: Option<RecoveryKey>,
+    /// A PKI directory whose root keys are tried if there is no recovery key. It need not exist or be readable.
+    pub pki: Option<PathBuf>,
+    /// Whether an etcd file may lack its integrity hash.
+    pub skip_hash_check: bool,
+}
+
+/// The bytes of a backup, and its contents unless it is encrypted to a key that is not at hand.
 pub struct BackupFile {
     /// The whole file.
     pub bytes: Bytes,
-    /// The store's state in it.
-    pub content: Backup,
-    /// The cluster's keys, encrypted to the recovery key. Empty if the backup has none.
-    pub sealed_keys: Vec<u8>,
+    /// Its description. Unless [`BackupFile::is_verified`], only the length of the file has been checked against it.
+    pub summary: Summary,
+    contents: Option<Contents>,
+}
+
+/// The verified contents of a backup.
+pub struct Contents {
+    /// The store's latest state.
+    pub backup: Backup,
+    /// That state with its history, which etcd's format lacks.
+    pub history: Option<State>,
+    /// The cluster's keys, if the backup has them and the recovery key was given.
+    pub keys: Option<ClusterKeys>,
+}
+
+impl Contents {
+    fn native(state: State, keys: Option<ClusterKeys>) -> Contents {
+        Contents { backup: state.latest(), history: Some(state), keys }
+    }
+}
+
+fn ensure_recipient(id: &str, key: &RecoveryKey) -> Result<()> {
+    let given = key.recipient().id();
+    ensure!(id == given, "the backup is encrypted to recovery key {id}, but the key given is {given}");
+    Ok(())
 }
 
 impl BackupFile {
-    /// Verifies a backup. Without `hash_required`, an etcd file may lack its integrity hash.
-    pub fn parse(bytes: Vec<u8>, hash_required: bool) -> Result<BackupFile> {
+    /// Verifies a backup as far as the keys in `options` allow.
+    pub fn parse(bytes: Vec<u8>, options: &ReadOptions) -> Result<BackupFile> {
         ensure!(
             !bytes.starts_with(b"SQLite format 3\0"),
             "this is a SQLite database, not an etcd snapshot; restart k3s with --cluster-init to move it to etcd, \
@@ -33,40 +70,111 @@ impl BackupFile {
         );
         ensure!(!bytes.starts_with(b"PK\x03\x04"), "this is a ZIP archive; unzip it first");
         ensure!(!bytes.starts_with(b"\x1f\x8b"), "this is a gzip file; decompress it first");
-        let (content, sealed_keys) = match Format::detect(&bytes) {
-            Format::Native => State::parse_with_attachment(&bytes)
-                .map(|(state, keys)| (state.latest(), keys))
-                .context("neither an etcd snapshot nor a valid Xebec backup")?,
-            Format::Etcd if hash_required => (Backup::parse(&bytes)?, Vec::new()),
-            Format::Etcd => (Backup::parse_without_hash(&bytes)?, Vec::new()),
+        if bytes.starts_with(sealed::MAGIC) {
+            return BackupFile::parse_sealed(bytes, options);
+        }
+        if Format::detect(&bytes) == Format::Etcd {
+            let parse = if options.skip_hash_check { Backup::parse_without_hash } else { Backup::parse };
+            let contents = Contents { backup: parse(&bytes)?, history: None, keys: None };
+            return Ok(BackupFile::verified(bytes, contents, None));
+        }
+        let (state, attached) = State::parse_with_attachment(&bytes)
+            .context("neither an etcd snapshot nor a valid Xebec backup")?;
+        let id = attachment::recovery_key(&attached);
+        let mut keys = None;
+        if let (Some(id), Some(key)) = (&id, &options.recovery_key) {
+            ensure_recipient(id, key)?;
+            keys = Some(attachment::open(&attached, key)?);
+        }
+        Ok(BackupFile::verified(bytes, Contents::native(state, keys), id))
+    }
+
+    fn parse_sealed(bytes: Vec<u8>, options: &ReadOptions) -> Result<BackupFile> {
+        let summary = sealed::summary(&bytes)?;
+        let id = summary.as_ref().and_then(|summary| summary.recovery_key.clone());
+        if let Some(key) = &options.recovery_key {
+            if let Some(id) = &id {
+                ensure_recipient(id, key)?;
+            }
+            let opened = sealed::open(&bytes, std::slice::from_ref(key))?;
+            let (state, keys) = opened.context("the recovery key does not open the backup")?;
+            return Ok(BackupFile::verified(
+                bytes,
+                Contents::native(state, Some(keys)),
+                Some(key.recipient().id()),
+            ));
+        }
+        let keyring =
+            options.pki.as_deref().and_then(|pki| encryption_keys::load(pki).ok()).unwrap_or_default();
+        let candidates: Vec<_> = keyring.roots.iter().map(RecoveryKey::derived_from).collect();
+        match sealed::open(&bytes, &candidates)? {
+            Some((state, _)) => Ok(BackupFile::verified(bytes, Contents::native(state, None), id)),
+            None => {
+                let summary =
+                    summary.context("this file is encrypted; pass its key with --recovery-key-file")?;
+                Ok(BackupFile { bytes: bytes.into(), summary, contents: None })
+            }
+        }
+    }
+
+    fn verified(bytes: Vec<u8>, contents: Contents, recovery_key: Option<String>) -> BackupFile {
+        let summary = Summary {
+            revision: contents.backup.revision(),
+            keys: contents.backup.key_count() as u64,
+            leases: contents.backup.lease_count() as u64,
+            recovery_key,
         };
-        Ok(BackupFile { bytes: bytes.into(), content, sealed_keys })
+        BackupFile { bytes: bytes.into(), summary, contents: Some(contents) }
     }
 
     /// Reads and verifies a backup.
-    pub async fn read(file: &Location, hash_required: bool) -> Result<BackupFile> {
-        BackupFile::parse(file.read().await?, hash_required).with_context(|| file.to_string())
+    pub async fn read(file: &Location, options: &ReadOptions) -> Result<BackupFile> {
+        BackupFile::parse(file.read().await?, options).with_context(|| file.to_string())
     }
 
     /// Like [`BackupFile::read`], but if `location` is a directory, reads its newest scheduled backup.
-    pub async fn read_newest(location: &Location, hash_required: bool) -> Result<BackupFile> {
+    pub async fn read_newest(location: &Location, options: &ReadOptions) -> Result<BackupFile> {
         if !location.is_dir().await? {
-            return BackupFile::read(location, hash_required).await;
+            return BackupFile::read(location, options).await;
         }
         let newest = location.list().await?.into_iter().rfind(|name| series::parse_name(name).is_some());
         let file = location
             .join(&newest.with_context(|| format!("{location} has no scheduled backup; name a file"))?);
         writeln!(io::stderr(), "using {file}")?;
-        BackupFile::read(&file, hash_required).await
+        BackupFile::read(&file, options).await
+    }
+
+    /// Returns whether the contents have been read and verified.
+    pub fn is_verified(&self) -> bool {
+        self.contents.is_some()
+    }
+
+    /// Returns which API server wrote the keys, if any.
+    pub fn layout(&self) -> Option<Layout> {
+        match &self.contents {
+            Some(contents) => Layout::detect(contents.backup.key_values()),
+            // Only a cluster's backups are encrypted.
+            None => Some(Layout::Xebec),
+        }
+    }
+
+    /// Returns the contents, or an error that names the missing key.
+    pub fn into_contents(self) -> Result<Contents> {
+        let id = self.summary.recovery_key.unwrap_or_default();
+        self.contents.with_context(|| {
+            format!(
+                "the backup is encrypted; pass recovery key {id} with --recovery-key-file, or choose a --dir whose \
+                 `encryption-keys` has the root keys of the backup's cluster"
+            )
+        })
     }
 
     /// Writes the backup and returns a summary.
     pub async fn write(&self, file: &Location) -> Result<String> {
         file.write(stream::iter([Ok(self.bytes.clone())]).boxed()).await?;
+        let Summary { revision, keys, .. } = self.summary;
         Ok(format!(
-            "{file}: revision {}, {} keys, {} bytes, sha256 {}",
-            self.content.revision(),
-            self.content.key_count(),
+            "{file}: revision {revision}, {keys} keys, {} bytes, sha256 {}",
             self.bytes.len(),
             self.sha256()
         ))
@@ -77,26 +185,22 @@ impl BackupFile {
         json!({
             "file": file.to_string(),
             "format": self.format(),
-            "revision": self.content.revision().0,
-            "keys": self.content.key_count(),
-            "leases": self.content.lease_count(),
+            "revision": self.summary.revision.0,
+            "keys": self.summary.keys,
+            "leases": self.summary.leases,
             "bytes": self.bytes.len(),
             "sha256": self.sha256(),
-            "recoveryKey": self.recovery_key(),
+            "recoveryKey": self.summary.recovery_key,
+            "verified": self.is_verified(),
         })
     }
 
     /// Returns the name of the file format, as in `--format`.
     pub fn format(&self) -> &'static str {
-        match store::backup::Format::detect(&self.bytes) {
-            store::backup::Format::Native => "xebec",
-            store::backup::Format::Etcd => "etcd",
+        match Format::detect(&self.bytes) {
+            Format::Native => "xebec",
+            Format::Etcd => "etcd",
         }
-    }
-
-    /// Returns the ID of the recovery key that opens the backup's keys.
-    pub fn recovery_key(&self) -> Option<String> {
-        Recipient::of(&self.sealed_keys).map(|recipient| recipient.id())
     }
 
     /// Returns the SHA-256 digest of the file in hexadecimal.

@@ -6,10 +6,7 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 
-use crate::backup::recovery_key::{Recipient, RecoveryKey};
 use crate::bootstrap::local_cluster::ClusterDir;
 use crate::bootstrap::multi_host;
 use crate::files;
@@ -45,28 +42,18 @@ impl ClusterKeys {
         Ok(ClusterKeys(files.collect::<Result<_>>()?))
     }
 
-    /// Returns the attachment of a backup.
-    pub fn seal(&self, recipient: Recipient) -> Result<Vec<u8>> {
-        let encoded: BTreeMap<_, _> =
-            self.0.iter().map(|(path, bytes)| (path, STANDARD.encode(bytes))).collect();
-        recipient.seal(&serde_json::to_vec(&encoded)?)
-    }
-
-    /// Decrypts the attachment of a backup.
-    pub fn open(attachment: &[u8], key: &RecoveryKey) -> Result<ClusterKeys> {
-        ensure!(
-            !attachment.is_empty(),
-            "the backup contains no keys; omit the recovery key, and put a copy of the cluster's `cluster` or `pki` \
-             directory into --dir"
-        );
-        let encoded: BTreeMap<PathBuf, String> = serde_json::from_slice(&key.open(attachment)?)?;
-        let files = encoded.into_iter().map(|(path, text)| {
-            // Anyone who knows the public key can seal a message.
+    /// Takes the files that a backup contains.
+    pub(super) fn new(files: BTreeMap<PathBuf, Vec<u8>>) -> Result<ClusterKeys> {
+        for path in files.keys() {
+            // Anyone who knows the public key can encrypt a backup.
             let is_inside = path.components().all(|part| matches!(part, Component::Normal(_)));
             ensure!(is_inside, "the backup names a file outside the cluster directory: {}", path.display());
-            Ok((path, STANDARD.decode(text)?))
-        });
-        Ok(ClusterKeys(files.collect::<Result<_>>()?))
+        }
+        Ok(ClusterKeys(files))
+    }
+
+    pub(super) fn files(&self) -> &BTreeMap<PathBuf, Vec<u8>> {
+        &self.0
     }
 
     /// Returns the text of a file of the PKI directory.
@@ -91,12 +78,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_outside_the_directory_are_rejected() -> Result<()> {
-        let key = RecoveryKey::generate();
+    fn paths_outside_the_directory_are_rejected() {
         for (path, is_accepted) in [("cluster/ca.key", true), ("../ca.key", false), ("/etc/passwd", false)] {
-            let sealed = ClusterKeys([(path.into(), Vec::new())].into()).seal(key.recipient())?;
-            assert_eq!(ClusterKeys::open(&sealed, &key).is_ok(), is_accepted, "{path}");
+            assert_eq!(ClusterKeys::new([(path.into(), Vec::new())].into()).is_ok(), is_accepted, "{path}");
         }
-        Ok(())
     }
 }

@@ -1,19 +1,14 @@
-//! The recovery key, an X25519 key pair. The cluster keeps only the public half, so it can write backups whose keys
-//! it cannot read.
-//!
-//! ```text
-//! sealed message: recipient (32) | ephemeral public key (32) | AES-256-GCM ciphertext | tag (16)
-//! ```
+//! The recovery key, an X25519 identity of the age format. The cluster keeps only the public half.
 
 use std::fmt;
 use std::io::{self, Write};
 use std::path::Path;
 use std::str::FromStr;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use anyhow::{Context, Result, ensure};
 use aws_lc_rs::agreement::{self, PrivateKey, UnparsedPublicKey, X25519};
-use aws_lc_rs::hmac;
+use bech32::{FromBase32, ToBase32, Variant};
+use registry::encryption::RootKey;
 use serde_json::{Value, json};
 
 use crate::{files, systemd};
@@ -22,7 +17,11 @@ use crate::{files, systemd};
 pub const STORE_KEY: &str = "/xebec/recovery-key";
 /// The file in the PKI directory that holds the first recipient of a cluster, until a master has stored it.
 const FILE: &str = "recovery-key.pub";
-const PREFIX: &str = "xebec-recovery-";
+/// The Bech32 prefixes of the two halves, as `age-keygen` writes them.
+const IDENTITY_PREFIX: &str = "age-secret-key-";
+const RECIPIENT_PREFIX: &str = "age";
+/// Release 0.2.0 printed the same key as this and 64 hexadecimal digits.
+const HEX_PREFIX: &str = "xebec-recovery-";
 /// Where a service leaves the key. It is in memory, so it is on no disk and in no backup.
 const SERVICE_FILE: &str = "/run/xebec/recovery-key";
 
@@ -42,14 +41,27 @@ impl fmt::Debug for RecoveryKey {
     }
 }
 
-/// The public half.
+/// The public half. It is stored and sent in hexadecimal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Recipient([u8; 32]);
+pub struct Recipient(pub(super) [u8; 32]);
 
 impl RecoveryKey {
     /// Generates a random key.
     pub fn generate() -> RecoveryKey {
         RecoveryKey(rand::random())
+    }
+
+    /// Returns the key with which the masters that have `root` open backups.
+    pub(super) fn derived_from(root: &RootKey) -> RecoveryKey {
+        RecoveryKey(root.backup_secret())
+    }
+
+    fn encode(&self) -> String {
+        to_bech32(IDENTITY_PREFIX, &self.0).to_uppercase()
+    }
+
+    pub(super) fn to_age(&self) -> age::x25519::Identity {
+        self.encode().parse().expect("invariant: any 32 bytes are an age identity")
     }
 
     fn private(&self) -> PrivateKey {
@@ -62,19 +74,20 @@ impl RecoveryKey {
         Recipient(public.as_ref().try_into().expect("invariant: an X25519 public key has 32 bytes"))
     }
 
-    /// Returns the only message that ever shows the key.
+    /// Returns the only message that ever shows the key. It is a valid identity file for `age -i`.
     pub fn announcement(&self) -> String {
         format!(
-            "recovery key {}: {PREFIX}{}\nKeep it off the masters and apart from the backups. It is not shown again, \
-             and a restore onto new hosts needs it.",
+            "# recovery key {} (public key {})\n# Keep it off the masters and apart from the backups. It is not shown \
+             again, and a restore onto new hosts needs it.\n{}",
             self.recipient().id(),
-            hex::encode(self.0)
+            self.recipient().to_age(),
+            self.encode()
         )
     }
 
     /// Returns the key and its ID for `--output`.
     pub fn to_value(&self) -> Value {
-        json!({"id": self.recipient().id(), "key": format!("{PREFIX}{}", hex::encode(self.0))})
+        json!({"id": self.recipient().id(), "key": self.encode()})
     }
 
     /// Shows the key on standard output, unless that is systemd's journal.
@@ -95,36 +108,24 @@ impl RecoveryKey {
         Ok(())
     }
 
-    /// Returns the cipher that this key and the owner of `peer` share. `header` makes it specific to one message.
-    fn cipher(&self, peer: &[u8], header: &[u8]) -> Result<LessSafeKey> {
-        let derive = |shared: &[u8]| {
-            let key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, header), shared);
-            UnboundKey::new(&AES_256_GCM, key.as_ref()).map(LessSafeKey::new).map_err(drop)
-        };
-        agreement::agree(&self.private(), UnparsedPublicKey::new(&X25519, peer), (), derive)
-            .map_err(|()| anyhow!("invalid X25519 public key"))
-    }
-
-    /// Decrypts the result of [`Recipient::seal`].
-    pub fn open(&self, sealed: &[u8]) -> Result<Vec<u8>> {
-        let damaged = || anyhow!("the keys in the backup are damaged");
-        let (expected, own) = (Recipient::of(sealed).ok_or_else(damaged)?, self.recipient());
-        ensure!(
-            expected == own,
-            "the backup is encrypted to recovery key {}, but the key given is {}",
-            expected.id(),
-            own.id()
-        );
-        let (header, body) = sealed.split_at_checked(64).ok_or_else(damaged)?;
-        let mut body = body.to_vec();
-        let opened = self.cipher(&header[32..], header)?.open_in_place(only_nonce(), Aad::empty(), &mut body);
-        Ok(opened.map_err(|_| damaged())?.to_vec())
+    /// Returns the secret that this key shares with the owner of the public key `peer`, unless that is invalid.
+    pub(super) fn agree(&self, peer: &[u8]) -> Option<Vec<u8>> {
+        let peer = UnparsedPublicKey::new(&X25519, peer);
+        agreement::agree(&self.private(), peer, (), |shared| Ok(shared.to_vec())).ok()
     }
 }
 
-/// Each cipher encrypts a single message, so a constant nonce is safe.
-fn only_nonce() -> Nonce {
-    Nonce::assume_unique_for_key([0; NONCE_LEN])
+fn to_bech32(prefix: &str, key: &[u8; 32]) -> String {
+    bech32::encode(prefix, key.to_base32(), Variant::Bech32).expect("invariant: the prefix is valid")
+}
+
+fn parse_bech32(prefix: &str, text: &str) -> Option<[u8; 32]> {
+    match bech32::decode(text) {
+        Ok((found, data, Variant::Bech32)) if found == prefix => {
+            Vec::<u8>::from_base32(&data).ok()?.try_into().ok()
+        }
+        _ => None,
+    }
 }
 
 fn parse_hex(text: &str) -> Option<[u8; 32]> {
@@ -136,31 +137,23 @@ impl FromStr for RecoveryKey {
 
     /// Finds the key in `text`, which may be the whole announcement.
     fn from_str(text: &str) -> Result<RecoveryKey> {
-        let key = text.split_whitespace().find_map(|word| parse_hex(word.strip_prefix(PREFIX)?));
-        key.map(RecoveryKey).with_context(|| format!("a recovery key is {PREFIX} and 64 hexadecimal digits"))
+        let key = text.split_whitespace().find_map(|word| match word.strip_prefix(HEX_PREFIX) {
+            Some(digits) => parse_hex(digits),
+            None => parse_bech32(IDENTITY_PREFIX, word),
+        });
+        key.map(RecoveryKey)
+            .context("expected AGE-SECRET-KEY-1 and 58 more characters, or a key of release 0.2.0")
     }
 }
 
 impl Recipient {
-    /// Returns the recipient of a sealed message.
-    pub(crate) fn of(sealed: &[u8]) -> Option<Recipient> {
-        sealed.first_chunk().copied().map(Recipient)
-    }
-
     /// Returns the short name by which messages refer to the key pair.
     pub fn id(&self) -> String {
         hex::encode(&self.0[..4])
     }
 
-    /// Encrypts `plaintext` so that only the recovery key opens it.
-    pub fn seal(&self, plaintext: &[u8]) -> Result<Vec<u8>> {
-        let ephemeral = RecoveryKey::generate();
-        let (header, mut body) = ([self.0, ephemeral.recipient().0].concat(), plaintext.to_vec());
-        let cipher = ephemeral.cipher(&self.0, &header)?;
-        cipher
-            .seal_in_place_append_tag(only_nonce(), Aad::empty(), &mut body)
-            .context("the cipher failed")?;
-        Ok([header, body].concat())
+    pub(super) fn to_age(self) -> age::x25519::Recipient {
+        to_bech32(RECIPIENT_PREFIX, &self.0).parse().expect("invariant: any 32 bytes are an age recipient")
     }
 
     /// Makes this the first recipient of the cluster whose PKI directory is `pki`.
@@ -168,13 +161,13 @@ impl Recipient {
         files::write(&pki.join(FILE), format!("{self}\n").as_bytes())
     }
 
-    /// Returns the recipient in effect, given the value of [`STORE_KEY`]. A cluster that an earlier release created
-    /// has none.
-    pub fn current(stored: Option<&[u8]>, pki: &Path) -> Result<Option<Recipient>> {
+    /// Returns the recipient in effect, given the value of [`STORE_KEY`].
+    pub fn current(stored: Option<&[u8]>, pki: &Path) -> Result<Recipient> {
         match stored {
-            Some(value) => String::from_utf8_lossy(value).parse().map(Some),
-            None if pki.join(FILE).exists() => files::read_to_string(&pki.join(FILE))?.parse().map(Some),
-            None => Ok(None),
+            Some(value) => String::from_utf8_lossy(value).parse(),
+            None => files::read_to_string(&pki.join(FILE))
+                .context("the cluster has no recovery key; run `xebec snapshot new-recovery-key`")?
+                .parse(),
         }
     }
 }
@@ -183,7 +176,11 @@ impl FromStr for Recipient {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Recipient> {
-        parse_hex(text.trim()).map(Recipient).context("the public recovery key must be 64 hexadecimal digits")
+        let key = parse_hex(text.trim()).or_else(|| parse_bech32(RECIPIENT_PREFIX, text.trim()));
+        let key = key.context("the public recovery key must be an age recipient or 64 hexadecimal digits")?;
+        // Anyone could decrypt what is encrypted to a point of low order, and the `age` crate panics on one.
+        ensure!(RecoveryKey([1; 32]).agree(&key).is_some(), "invalid X25519 public key");
+        Ok(Recipient(key))
     }
 }
 
@@ -198,17 +195,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_announced_key_opens_an_unmodified_message() -> Result<()> {
-        let key: RecoveryKey = RecoveryKey::generate().announcement().parse()?;
-        let sealed = key.recipient().to_string().parse::<Recipient>()?.seal(b"ca.key")?;
-        assert_eq!(key.open(&sealed)?, b"ca.key");
-        let error = RecoveryKey::generate().open(&sealed).expect_err("another key");
-        assert!(error.to_string().contains(&key.recipient().id()), "{error}");
-        for index in 0..sealed.len() {
-            let mut modified = sealed.clone();
-            modified[index] ^= 1;
-            assert!(key.open(&modified).is_err() && key.open(&sealed[..index]).is_err(), "byte {index}");
+    fn every_spelling_of_a_key_is_the_same_age_identity() -> Result<()> {
+        let key = RecoveryKey::generate();
+        let recipient = key.recipient();
+        assert_eq!(key.to_age().to_public(), recipient.to_age());
+        for text in [key.announcement(), format!("recovery key 1: {HEX_PREFIX}{}", hex::encode(key.0))] {
+            assert_eq!(text.parse::<RecoveryKey>()?.recipient(), recipient);
         }
+        for text in [recipient.to_string(), recipient.to_age().to_string()] {
+            assert_eq!(text.parse::<Recipient>()?, recipient);
+            assert!(text.parse::<RecoveryKey>().is_err());
+        }
+        assert!("0".repeat(64).parse::<Recipient>().is_err(), "a point of low order");
         Ok(())
     }
 }

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use ctl::{Api, KubeconfigArgs};
-use store::backup::State;
+use futures::TryStreamExt;
+use store::backup::{Format, State};
 
-use crate::backup::backup_file::BackupFile;
-use crate::backup::cluster_keys::{ClusterKeys, pki_of};
-use crate::backup::recovery_key::{Recipient, STORE_KEY};
+use crate::backup::backup_file::{BackupFile, ReadOptions};
+use crate::backup::cluster_keys::pki_of;
+use crate::backup::sealed;
 use crate::bootstrap::local_cluster::ClusterDir;
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
@@ -40,6 +41,7 @@ pub(crate) fn data_dirs(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
 
 /// Backs up the cluster in `dir`, whether or not its masters run.
 pub async fn from_cluster_dir(dir: &Path) -> Result<BackupFile> {
+    let pki = pki_of(dir)?;
     let masters = Masters::load(dir)?;
     let mut newest: Option<State> = None;
     let mut readable = 0;
@@ -54,14 +56,14 @@ pub async fn from_cluster_dir(dir: &Path) -> Result<BackupFile> {
             Err(store::Error::DataDirInUse(_)) => {
                 let api = api_of(dir, Some(&name))?;
                 match backups::download(&api).await {
-                    Ok(bytes) => return BackupFile::parse(bytes, true),
+                    Ok(bytes) => return verify(bytes, Some(pki)),
                     Err(error) => tracing::warn!(
                         master = name,
                         error = format!("{error:#}"),
                         "download failed; reading the master's own state, which may lack the latest writes"
                     ),
                 }
-                return encode(&read_running(&api, &data_dir).await?, Some(&pki_of(dir)?)).await;
+                return encode(&read_running(&api, &data_dir).await?, Some(pki)).await;
             }
             Err(error) => {
                 let error = format!("{:#}", anyhow::Error::new(error));
@@ -73,10 +75,10 @@ pub async fn from_cluster_dir(dir: &Path) -> Result<BackupFile> {
         "the data of a majority of masters cannot be read, so acknowledged writes may be missing; use --kubeconfig \
          if other masters are running, or --data-dir to back up a single master",
     )?;
-    encode(&state, Some(&pki_of(dir)?)).await
+    encode(&state, Some(pki)).await
 }
 
-/// Reads the state of a running master from its data directory. This needs no quorum, and works with every release.
+/// Reads the state of a running master from its data directory. This needs no quorum.
 async fn read_running(api: &Api, data_dir: &Path) -> Result<State> {
     let index = backups::request_snapshot(api).await?;
     let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
@@ -101,19 +103,21 @@ pub async fn from_data_dir(data_dir: &Path) -> Result<BackupFile> {
     let (state, data_dir) = (State::from_data_dir(data_dir).await?, std::path::absolute(data_dir)?);
     let local = || Some(files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).ok()?.pki);
     let pki = multi_host::dir_of(&data_dir).map(multi_host::shared_dir).or_else(local);
-    encode(&state, pki.as_deref()).await
+    encode(&state, pki).await
 }
 
-async fn encode(state: &State, pki: Option<&Path>) -> Result<BackupFile> {
-    let mut sealed = Vec::new();
-    if let Some(pki) = pki {
-        let latest = state.latest();
-        let stored = latest.key_values().iter().find(|kv| kv.key == STORE_KEY);
-        if let Some(recipient) = Recipient::current(stored.map(|kv| &kv.value[..]), pki)? {
-            sealed = ClusterKeys::read(pki)?.seal(recipient)?;
-        }
-    }
-    let backup = BackupFile::parse(state.encode_with_attachment(&sealed).await?, true)?;
-    ensure!(backup.content.revision() == state.revision(), "backup verification failed: revision mismatch");
+async fn encode(state: &State, pki: Option<PathBuf>) -> Result<BackupFile> {
+    let bytes = match &pki {
+        Some(pki) => sealed::seal(state.snapshot(), pki).await?.map_ok(Vec::from).try_concat().await?,
+        None => state.encode(Format::Native).await?,
+    };
+    let backup = verify(bytes, pki)?;
+    ensure!(backup.summary.revision == state.revision(), "backup verification failed: revision mismatch");
+    Ok(backup)
+}
+
+fn verify(bytes: Vec<u8>, pki: Option<PathBuf>) -> Result<BackupFile> {
+    let backup = BackupFile::parse(bytes, &ReadOptions { pki, ..ReadOptions::default() })?;
+    ensure!(backup.is_verified(), "backup verification failed: the cluster's root keys do not open it");
     Ok(backup)
 }

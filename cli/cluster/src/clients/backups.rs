@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use ctl::Api;
 use http::Request;
@@ -49,12 +49,7 @@ async fn post(api: &Api, path: &str, accept: &str, body: String) -> Result<Bytes
 
 /// Downloads a backup that includes every acknowledged write.
 pub async fn download(api: &Api) -> Result<Vec<u8>> {
-    let body = post(api, SNAPSHOT_PATH, "application/octet-stream", String::new()).await?;
-    ensure!(
-        !body.starts_with(b"{"),
-        "the master runs an earlier release; run this command on it, with --dir"
-    );
-    Ok(body.into())
+    Ok(post(api, SNAPSHOT_PATH, "application/octet-stream", String::new()).await?.into())
 }
 
 /// Makes a master write a Raft snapshot, and returns the log index that it will cover.

@@ -36,8 +36,8 @@ pub enum Request {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// The cluster's policy, if one is stored.
-    pub policy: Option<Policy>,
+    /// The cluster's policy.
+    pub policy: Policy,
     /// The revision at which the policy was stored.
     pub revision: Revision,
     /// The keys in this master's key file.

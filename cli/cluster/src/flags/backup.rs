@@ -29,8 +29,8 @@ pub struct BackupArgs {
 /// The flags that supply the recovery key.
 #[derive(Args, Clone, Debug)]
 pub struct RecoveryKeyArgs {
-    /// Recovery key, which decrypts the cluster's keys in the backup. Prefer the variable or the file, since other
-    /// users can see a command line.
+    /// Recovery key, which decrypts the backup. Prefer the variable or the file, since other users can
+    /// see a command line.
     #[arg(long, env = "XEBEC_RECOVERY_KEY", hide_env_values = true, value_name = "KEY")]
     recovery_key: Option<String>,
     /// File that contains the recovery key.

@@ -22,8 +22,8 @@ pub(crate) fn exist(pki: &Path) -> bool {
     pki.join(FILE).exists()
 }
 
-/// Loads the root keys. A cluster that an earlier release created has no file. Its masters cannot agree on a
-/// random key, so the last key of every keyring is derived from the peer CA's key, which they all have.
+/// Loads the root keys. The masters of a cluster that starts from existing CAs cannot agree on a random key, so
+/// every keyring has one that is derived from the peer CA's key, which they all have.
 pub fn load(pki: &Path) -> Result<Keyring> {
     let path = pki.join("peer-ca.key");
     keyring(read(pki)?, &files::read_to_string(&path)?).with_context(|| path.display().to_string())
@@ -35,26 +35,29 @@ pub fn load_from<'a>(text: impl Fn(&str) -> Option<&'a str>) -> Result<Keyring> 
 }
 
 fn keyring(mut roots: Vec<RootKey>, peer_ca_key: &str) -> Result<Keyring> {
-    let initial = roots.first().map(RootKey::id);
     let peer_ca = PrivateKeyDer::from_pem_slice(peer_ca_key.as_bytes()).context("not a PEM private key")?;
     let derived = RootKey::derived_from(peer_ca.secret_der());
-    roots.retain(|root| root.id() != derived.id());
-    roots.push(derived);
-    Ok(Keyring { roots, initial })
+    if roots.iter().all(|root| root.id() != derived.id()) {
+        roots.push(derived);
+    }
+    Ok(Keyring { roots })
 }
 
 /// Saves the key that is derived from the peer CA's, before that CA is replaced.
 pub(crate) fn keep_derived(pki: &Path) -> Result<()> {
-    load(pki)?.roots.pop().map_or(Ok(()), |derived| add(pki, derived))
+    load(pki)?.roots.into_iter().try_for_each(|root| add(pki, root))
 }
 
 /// Durably appends `key` to the file unless it is there already.
 pub fn add(pki: &Path, key: RootKey) -> Result<()> {
-    let mut keys = read(pki)?;
-    if keys.iter().any(|known| known.id() == key.id()) {
+    // The oldest key is in effect until a policy is stored, so a derived key that is in use must stay first.
+    let is_derived = !exist(pki) && pki.join("peer-ca.key").exists();
+    let mut keys = if is_derived { load(pki)?.roots } else { read(pki)? };
+    if keys.iter().all(|known| known.id() != key.id()) {
+        keys.push(key);
+    } else if !is_derived {
         return Ok(());
     }
-    keys.push(key);
     let text: String = keys.iter().map(|key| format!("{} # {}\n", key.to_hex(), key.id())).collect();
     files::write_secret(&pki.join(FILE), text.as_bytes())
 }

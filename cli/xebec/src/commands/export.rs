@@ -4,8 +4,8 @@ use std::io::{self, Write};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use cluster::backup::backup_file::BackupFile;
-use cluster::backup::cluster_keys::{ClusterKeys, pki_of};
+use cluster::backup::backup_file::{BackupFile, Contents, ReadOptions};
+use cluster::backup::cluster_keys::pki_of;
 use cluster::backup::location::Location;
 use cluster::flags::backup::RecoveryKeyArgs;
 use cluster::pki::encryption_keys;
@@ -37,28 +37,27 @@ pub(crate) struct Export {
 
 /// Runs `xebec export`.
 pub(crate) async fn run(export: &Export) -> Result<()> {
-    let key = export.key.load()?;
+    let pki = export.source.dir().as_deref().map(pki_of).transpose()?;
+    let options = ReadOptions { recovery_key: export.key.load()?, pki, ..ReadOptions::default() };
     let file = match &export.from {
-        Some(backup) => BackupFile::read_newest(backup, true).await?,
-        None => export.source.take().await?,
+        Some(backup) => BackupFile::read_newest(backup, &options).await?,
+        None => export.source.take(&options).await?,
     };
-    let kvs = file.content.key_values();
-    ensure!(Layout::detect(kvs) == Some(Layout::Xebec), "this is not a backup of an Xebec cluster");
-    let keyring = match (key, export.source.dir()) {
-        (Some(key), _) => {
-            let keys = ClusterKeys::open(&file.sealed_keys, &key)?;
-            encryption_keys::load_from(|name| keys.text(name))?
-        }
-        (None, Some(dir)) => encryption_keys::load(&pki_of(&dir)?)?,
+    ensure!(file.layout() == Some(Layout::Xebec), "this is not a backup of an Xebec cluster");
+    let Contents { backup, keys, .. } = file.into_contents().context("nothing was exported")?;
+    let keyring = match (keys, &options.pki) {
+        (Some(keys), _) => encryption_keys::load_from(|name| keys.text(name))?,
+        (None, Some(pki)) => encryption_keys::load(pki)?,
         (None, None) => Default::default(),
     };
+    let kvs = backup.key_values();
     let plain = kvs.iter().map(|kv| Ok(KeyValue { value: keyring.decrypt(kv)?, ..kv.clone() }));
     let plain: Result<Vec<_>> = plain.collect();
     let plain = plain
         .context("nothing was exported: pass --recovery-key-file, or run this on a master with --dir")?;
     let mut converted = migration::export(&plain);
-    let state = file.content.with_key_values(std::mem::take(&mut converted.kvs)).restore(REVISION_BUMP)?;
-    let written = BackupFile::parse(state.encode(Format::Etcd).await?, true)?;
+    let state = backup.with_key_values(std::mem::take(&mut converted.kvs)).restore(REVISION_BUMP)?;
+    let written = BackupFile::parse(state.encode(Format::Etcd).await?, &ReadOptions::default())?;
     let text = written.write(&export.file).await? + "\n" + &migration_report::render("exported", &converted);
     let mut value = migration_report::to_value(&converted);
     value["snapshot"] = written.to_value(&export.file);

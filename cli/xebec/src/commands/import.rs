@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
-use cluster::backup::backup_file::BackupFile;
+use cluster::backup::backup_file::{BackupFile, ReadOptions};
 use cluster::backup::cluster_keys::{is_cluster_dir, pki_of};
 use cluster::backup::location::Location;
 use cluster::backup::recovery_key::RecoveryKey;
@@ -67,12 +67,14 @@ pub(crate) struct Import {
 /// Runs `xebec import`.
 pub(crate) async fn run(import: &Import) -> Result<()> {
     let Import { file, dir, .. } = import;
-    let backup = BackupFile::read(file, !import.skip_hash_check).await?.content;
-    match Layout::detect(backup.key_values()) {
+    let options = ReadOptions { skip_hash_check: import.skip_hash_check, ..ReadOptions::default() };
+    let backup = BackupFile::read(file, &options).await?;
+    match backup.layout() {
         Some(Layout::Upstream) => {}
         Some(Layout::Xebec) => bail!("{file} is a backup of an Xebec cluster; use `xebec snapshot restore`"),
         None => bail!("{file} contains no Kubernetes cluster under /registry"),
     }
+    let backup = backup.into_contents()?.backup;
     let config = import.encryption_provider_config.as_deref().map(EncryptionConfig::load).transpose()?;
     let config = config.unwrap_or_default();
     let decrypt = |kv: &KeyValue| Ok(KeyValue { value: config.decrypt(&kv.key, &kv.value)?, ..kv.clone() });

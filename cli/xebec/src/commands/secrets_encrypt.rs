@@ -43,7 +43,7 @@ enum Action {
     },
     /// Encrypt all Secrets. This is the default.
     Enable,
-    /// Store all Secrets as plaintext, as a downgrade to a release without encryption requires.
+    /// Store all Secrets as plaintext.
     Disable,
 }
 
@@ -52,10 +52,8 @@ pub(crate) async fn run(command: &SecretsEncrypt) -> Result<()> {
     let masters = command.cluster.masters().await?;
     let admin = masters.admin()?;
     let (url, report) = first_report(&admin, &masters.urls, &Request::Status).await?;
-    let local_root = *report.root_keys.first().context("the master has no root key")?;
-    let current = report.policy.map_or(DataKeyId { root: local_root, generation: 0 }, |policy| policy.key);
+    let Policy { enabled: is_enabled, key: current } = report.policy;
     let next = |root| DataKeyId { root, generation: current.generation.saturating_add(1) };
-    let is_enabled = report.policy.is_some_and(|policy| policy.enabled);
     let policy = match command.action {
         Action::Status => return print_status(&admin, &report, command.output).await,
         Action::Disable => Policy { enabled: false, key: current },
@@ -96,9 +94,7 @@ async fn first_report(
 async fn require_on_all(admin: &Admin, cluster: &Report, request: &Request, root: RootKeyId) -> Result<()> {
     for (name, url) in &cluster.masters {
         let report = call(admin, url, request).await.with_context(|| {
-            format!(
-                "the active key is unchanged: every master must be running this release, but {name} is not"
-            )
+            format!("the active key is unchanged: every master must be running, but {name} is not")
         })?;
         ensure!(
             report.root_keys.contains(&root),
@@ -139,11 +135,10 @@ async fn wait_for_reencryption(admin: &Admin, masters: &[(String, String)]) -> R
 
 async fn print_status(admin: &Admin, report: &Report, output: OutputArgs) -> Result<()> {
     let mut lines = match report.policy {
-        Some(Policy { enabled: true, key }) => {
+        Policy { enabled: true, key } => {
             vec!["Encryption Status: Enabled".to_owned(), format!("Active Key: {key} (AES-256-GCM)")]
         }
-        Some(_) => vec!["Encryption Status: Disabled".to_owned()],
-        None => vec!["Encryption Status: Waiting until every master runs this release".to_owned()],
+        Policy { enabled: false, .. } => vec!["Encryption Status: Disabled".to_owned()],
     };
     lines.push(format!("Secrets to rewrite: {}", report.usage.pending));
     lines.push(format!("Secrets in plaintext: {}", report.usage.plaintext));
@@ -157,7 +152,7 @@ async fn print_status(admin: &Admin, report: &Report, output: OutputArgs) -> Res
         let keys = keys.map_or_else(|error| format!("unknown ({error})"), |keys| keys.join(", "));
         lines.push(format!("Root keys of {name}: {keys}"));
     }
-    let active = report.policy.filter(|policy| policy.enabled).map(|policy| policy.key.to_string());
+    let active = report.policy.enabled.then(|| report.policy.key.to_string());
     let value = json!({"enabled": active.is_some(), "activeKey": active, "secrets": report.usage, "masters": masters});
     output.print(&value, &lines.join("\n"))
 }

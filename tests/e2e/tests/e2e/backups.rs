@@ -1,4 +1,6 @@
-//! Snapshots: interoperability with etcd, periodic backups, point-in-time restore, and older formats.
+//! Snapshots: interoperability with etcd, periodic backups, point-in-time restore, the age format, and the files of 0.2.0.
+
+mod release_0_2_0;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::binary::{binary, xebec};
+use e2e::binary::{Output, binary, xebec};
 use e2e::etcd::{self, Etcd};
 use e2e::store::StoreCluster;
 use e2e::{Cluster, Scenario, eventually};
@@ -16,7 +18,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "backups::etcd_snapshot_round_trip", run: etcd_snapshot_round_trip },
     Scenario { name: "backups::point_in_time_restore", run: point_in_time_restore },
     Scenario { name: "backups::control_plane_restore", run: control_plane_restore },
-    Scenario { name: "backups::files_of_release_0_1_0", run: files_of_release_0_1_0 },
+    Scenario { name: "backups::opened_with_age", run: opened_with_age },
+    Scenario { name: "backups::store_of_release_0_2_0", run: release_0_2_0::store },
+    Scenario { name: "backups::cluster_of_release_0_2_0", run: release_0_2_0::cluster },
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,34 +57,51 @@ fn restore(stores: &mut StoreCluster, file: &Path, flags: &[&str]) -> Result<Str
     Ok(output)
 }
 
-/// Opens a data directory and restores a backup that release 0.1.0 wrote; see `testdata/README.md`.
-fn files_of_release_0_1_0() -> Result<()> {
-    let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/0.1.0");
-    let dir = tempfile::tempdir()?;
-    let flags = ["--auto-compaction-retention", "0"];
-    let mut stores = StoreCluster::start_plain(&create_dir(dir.path(), "store")?, 1, &flags)?;
-    let expect = |stores: &StoreCluster, args: &[&str], expected: &str| -> Result<()> {
-        let output = stores.ok(args)?;
-        ensure!(output.split_whitespace().eq(expected.split(' ')), "{args:?} returned {output:?}");
-        Ok(())
+/// The `age` and `tar` programs open a backup and make one, and a damaged backup restores nothing.
+fn opened_with_age() -> Result<()> {
+    let cluster = Cluster::up(&["--masters", "1", "--workers", "0"])?;
+    let tmp = tempfile::tempdir()?;
+    let path = |name: &str| tmp.path().join(name).display().to_string();
+    let shell = |script: &str| {
+        Output::from(Command::new("bash").args(["-eo", "pipefail", "-c", script]).current_dir(&tmp).output()?)
+            .ok()
     };
+    let (dir, key, backup) = (cluster.dir().display().to_string(), path("key"), path("backup"));
+    fs::write(&key, xebec(&["snapshot", "new-recovery-key", "--dir", &dir])?.ok()?)?;
+    let kubeconfig = format!("{dir}/admin.kubeconfig");
+    xebec(&["snapshot", "save", &backup, "--kubeconfig", &kubeconfig])?.ok()?;
+    let status = |file: &str, flags: &[&str]| -> Result<Value> {
+        Ok(serde_json::from_str(
+            &xebec(&[&["snapshot", "status", file, "-o", "json"], flags].concat())?.ok()?,
+        )?)
+    };
+    let (locked, verified) = (status(&backup, &[])?, status(&backup, &["--dir", &dir])?);
+    ensure!(locked["verified"] == false && verified["verified"] == true, "{locked} {verified}");
 
-    stores.kill("m1")?;
-    fs::remove_dir_all(stores.data("m1"))?;
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(testdata.join("data.tar.gz")).arg("-C").arg(dir.path());
-    ensure!(tar.status()?.success(), "{tar:?} failed");
-    fs::rename(dir.path().join("data"), stores.data("m1"))?;
-    stores.restart("m1")?;
-    stores.wait_ready()?;
-    expect(&stores, &["get", "", "--from-key"], "counter 15 last written")?;
-    expect(&stores, &["get", "counter", "--rev", "4"], "counter 3")?;
-    stores.ok(&["put", "after", "upgrade"])?;
+    shell("mkdir opened; age -d -i key backup | tar x -C opened")?;
+    ensure!(
+        fs::read(path("opened/pki/ca.key"))? == fs::read(format!("{dir}/pki/ca.key"))?,
+        "the CA key differs"
+    );
+    shell("cd opened; tar c * | age -e -i ../key > ../by-hand")?;
+    let by_hand = status(&path("by-hand"), &["--recovery-key-file", &key])?;
+    for found in [locked, by_hand, status(&path("opened/store.snapshot"), &[])?] {
+        ensure!(
+            ["revision", "keys"].iter().all(|field| found[field] == verified[field]),
+            "{found} {verified}"
+        );
+    }
 
-    restore(&mut stores, &testdata.join("backup.xebec"), &[])?;
-    expect(&stores, &["get", "", "--from-key"], "counter 15 last written")?;
-    restore(&mut stores, &testdata.join("backup.xebec"), &["--at", "17"])?;
-    expect(&stores, &["get", "", "--from-key"], "counter 15 deleted x")
+    let mut modified = fs::read(&backup)?;
+    let truncated = modified[..modified.len() - 1].to_vec();
+    *modified.last_mut().context("an empty backup")? ^= 1;
+    for damaged in [truncated, modified] {
+        fs::write(&backup, damaged)?;
+        let restore = ["snapshot", "restore", &backup, "--dir", &path("new"), "--recovery-key-file", &key];
+        let error = xebec(&restore)?.rejected()?;
+        ensure!(error.contains("damaged") && !Path::new(&path("new")).exists(), "{error}");
+    }
+    Ok(())
 }
 
 /// Restores an etcd snapshot into Xebec and a Xebec snapshot into etcd, preserving keys, revisions and users.

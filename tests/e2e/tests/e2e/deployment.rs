@@ -337,7 +337,7 @@ fn sole_master_changes() -> Result<()> {
     let key = fs::read_to_string(SERVICE_RECOVERY_KEY)?;
     fs::remove_file(SERVICE_RECOVERY_KEY)?;
     let _ = fs::remove_dir("/run/xebec");
-    ensure!(key.contains("xebec-recovery-"), "{key}");
+    ensure!(key.contains("AGE-SECRET-KEY-1"), "{key}");
     let kubectl = Kubectl::new("1.36", &host.path("lib/admin.kubeconfig"))?;
     eventually("the master serves", READY, || kubectl.create_config_map("kept"))?;
 
@@ -365,7 +365,7 @@ fn sole_master_changes() -> Result<()> {
 
     host.kill()?;
     ensure!(
-        !host.log().contains("xebec-recovery-") && !host.log().contains("xebec1."),
+        !host.log().contains("AGE-SECRET-KEY-1") && !host.log().contains("xebec1."),
         "the journal has a secret"
     );
     for (change, number) in [("del", 1), ("add", 2), ("add", 3)] {

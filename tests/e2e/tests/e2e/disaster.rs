@@ -25,14 +25,14 @@ const NODE_LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-leas
 
 fn recovery_key(output: &str) -> Result<String> {
     let keys: Vec<&str> =
-        output.split_whitespace().filter(|word| word.starts_with("xebec-recovery-")).collect();
+        output.split_whitespace().filter(|word| word.starts_with("AGE-SECRET-KEY-1")).collect();
     ensure!(keys.len() == 1, "the recovery key must be shown once:\n{output}");
     Ok(keys[0].to_owned())
 }
 
 fn expect_not_stored(key: &str, dir: &Path) -> Result<()> {
     let found =
-        Command::new("grep").args(["-rl", key.trim_start_matches("xebec-recovery-")]).arg(dir).output()?;
+        Command::new("grep").args(["-rl", key.trim_start_matches("AGE-SECRET-KEY-1")]).arg(dir).output()?;
     ensure!(found.stdout.is_empty(), "the recovery key is in {}", String::from_utf8_lossy(&found.stdout));
     Ok(())
 }
@@ -157,6 +157,6 @@ fn local_cluster_lost() -> Result<()> {
     expect_not_stored(&key, &dir.join("logs"))?;
     e2e::binary::xebec(&["down", "--dir", &shown, "--purge"])?.ok()?;
     e2e::binary::xebec(&["snapshot", "restore", &file, "--dir", &shown, "--recovery-key", &key])?.ok()?;
-    ensure!(!cluster.start(&flags)?.contains("xebec-recovery-"), "a second recovery key was shown");
+    ensure!(!cluster.start(&flags)?.contains("AGE-SECRET-KEY-1"), "a second recovery key was shown");
     cluster.kubectl()?.ok(&["get", "secret", "kept"]).map(drop)
 }

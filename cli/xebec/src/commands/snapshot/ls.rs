@@ -6,8 +6,8 @@ use cluster::backup::backup_file::BackupFile;
 use cluster::backup::location::Location;
 use serde_json::json;
 
+use crate::flags::backup_source::VerifyArgs;
 use crate::output::format::OutputArgs;
-use crate::settings::default_dir;
 
 /// List the backups in a directory.
 #[derive(Args, Clone, Debug)]
@@ -16,26 +16,30 @@ pub(crate) struct Ls {
     #[arg(value_name = "DIR")]
     backups: Option<Location>,
     #[command(flatten)]
+    verify: VerifyArgs,
+    #[command(flatten)]
     output: OutputArgs,
 }
 
 impl Ls {
     pub(super) async fn run(&self) -> Result<()> {
         let (mut backups, mut lines) = (Vec::new(), Vec::new());
-        let dir = self.backups.clone().unwrap_or_else(|| Location::Local(default_dir().join("backups")));
+        let dir = self.backups.clone().unwrap_or_else(|| Location::Local(self.verify.dir().join("backups")));
+        let options = self.verify.options()?;
         for name in dir.list().await? {
             let location = dir.join(&name);
-            match BackupFile::read(&location, false).await {
+            match BackupFile::read(&location, &options).await {
                 Ok(file) => {
-                    let (revision, keys) = (file.content.revision(), file.content.key_count());
+                    let (revision, keys) = (file.summary.revision, file.summary.keys);
+                    let note = if file.is_verified() { "" } else { "  not verified: no key" };
                     lines.push(format!(
-                        "{name}  revision {revision}  {keys} keys  {} bytes",
+                        "{name}  revision {revision}  {keys} keys  {} bytes{note}",
                         file.bytes.len()
                     ));
                     backups.push(file.to_value(&location));
                 }
                 Err(error) => {
-                    lines.push(format!("{name}  damaged: {error:#}"));
+                    lines.push(format!("{name}  unreadable: {error:#}"));
                     backups.push(json!({"file": location.to_string(), "error": format!("{error:#}")}));
                 }
             }

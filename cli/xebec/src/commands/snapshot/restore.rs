@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::GroupResource;
 use clap::Args;
-use cluster::backup::backup_file::BackupFile;
+use cluster::backup::backup_file::{BackupFile, Contents, ReadOptions};
 use cluster::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
 use cluster::backup::location::Location;
 use cluster::backup::restore::{NewClusterDir, install};
@@ -20,7 +20,7 @@ use registry::keys;
 use registry::migration::Layout;
 use serde_json::json;
 use store::Revision;
-use store::backup::{self, Backup, REVISION_BUMP, State};
+use store::backup::{Backup, REVISION_BUMP, State};
 use time::OffsetDateTime;
 
 use crate::flags::point_in_time::{self, PointInTime};
@@ -60,12 +60,9 @@ pub(crate) struct Restore {
 }
 
 /// Reads a backup as of an earlier point in time, and returns the revision that it corresponds to.
-async fn read_at(file: &Location, bytes: &[u8], at: PointInTime) -> Result<(Revision, Backup)> {
-    ensure!(
-        backup::Format::detect(bytes) == backup::Format::Native,
-        "{file} is in etcd format; --at requires a backup in xebec format"
-    );
-    let state = State::parse(bytes)?;
+async fn read_at(file: &Location, history: Option<State>, at: PointInTime) -> Result<(Revision, Backup)> {
+    let state = history
+        .with_context(|| format!("{file} is in etcd format; --at requires a backup in xebec format"))?;
     let revision = match at {
         PointInTime::Revision(revision) => Revision(revision),
         PointInTime::Time(time) => state.revision_at(time.into())?,
@@ -88,23 +85,34 @@ fn provision_local_cluster(cluster_dir: &ClusterDir, backup: &mut Backup) -> Res
 
 impl Restore {
     pub(super) async fn run(&self) -> Result<()> {
-        let file = BackupFile::read_newest(&self.file, !self.skip_hash_check).await?;
-        let keys = self.key.load()?.map(|key| ClusterKeys::open(&file.sealed_keys, &key)).transpose()?;
-        let (layout, key_id) = (Layout::detect(file.content.key_values()), file.recovery_key());
-        let (revision, backup) = match self.at {
-            Some(at) => read_at(&self.file, &file.bytes, at).await?,
-            None => (file.content.revision(), file.content),
+        let (name, dir) = (&self.file, self.dir.clone().unwrap_or_else(default_dir));
+        let options = ReadOptions {
+            recovery_key: self.key.load()?,
+            pki: Some(pki_of(&dir)?),
+            skip_hash_check: self.skip_hash_check,
         };
-        let (name, count) = (&self.file, backup.key_count());
+        let file = BackupFile::read_newest(name, &options).await?;
+        let (layout, key_id) = (file.layout(), file.summary.recovery_key.clone());
+        ensure!(
+            layout != Some(Layout::Xebec) || self.member.data_dir.is_none(),
+            "{name} is a backup of a cluster, and no master would use --data-dir; use --dir instead"
+        );
+        ensure!(
+            options.recovery_key.is_none() || key_id.is_some(),
+            "the backup contains no keys; omit the recovery key, and put a copy of the cluster's `cluster` or `pki` \
+             directory into --dir"
+        );
+        let Contents { backup, history, keys } = file.into_contents().context("nothing was restored")?;
+        let (revision, backup) = match self.at {
+            Some(at) => read_at(name, history, at).await?,
+            None => {
+                drop(history);
+                (backup.revision(), backup)
+            }
+        };
+        let count = backup.key_count();
         let (start, summary) = match (layout, &self.dir, &self.member.data_dir) {
-            (Some(Layout::Xebec), dir, None) => {
-                self.restore_cluster(backup, &dir.clone().unwrap_or_else(default_dir), keys, key_id).await?
-            }
-            (Some(Layout::Xebec), _, Some(_)) => {
-                bail!(
-                    "{name} is a backup of a cluster, and no master would use --data-dir; use --dir instead"
-                )
-            }
+            (Some(Layout::Xebec), ..) => self.restore_cluster(backup, &dir, keys, key_id).await?,
             (Some(Layout::Upstream), _, None) => bail!(
                 "{name} was written by kube-apiserver; use `xebec import` to make it an Xebec cluster, or \
                  --data-dir to restore it into `xebec store` for kube-apiserver"
@@ -161,7 +169,8 @@ impl Restore {
         if let Some(keys) = keys {
             ensure!(
                 keys.text("peer-ca.key") == Some(&files::read_to_string(&pki.join("peer-ca.key"))?),
-                "{} has other CAs than the backup; choose an empty --dir, or omit the recovery key to keep them",
+                "{} has other CAs than the backup; choose an empty --dir, or keep them: add the backup's root keys to \
+                 `encryption-keys`, and omit the recovery key",
                 dir.display()
             );
             missing = encryption_keys::load_from(|name| keys.text(name))?.roots;

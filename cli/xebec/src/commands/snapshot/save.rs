@@ -5,19 +5,23 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
-use cluster::backup::backup_file::BackupFile;
+use cluster::backup::backup_file::{BackupFile, ReadOptions};
 use cluster::backup::location::Location;
 use cluster::backup::series::Series;
 use cluster::backup::source;
 use cluster::clients::store_gateway;
+use cluster::flags::backup::RecoveryKeyArgs;
 use registry::migration::Layout;
-use store::backup::{self, State};
+use store::backup;
 
 use crate::flags::backup_source::Source;
 use crate::flags::store_endpoint::CredentialArgs;
 use crate::output::format::OutputArgs;
 
 /// Save and verify a backup of a cluster (running, or stopped on this host) or of a store.
+///
+/// The backup of a cluster is an encrypted tar archive, which `age` opens with the recovery key. Through a kubeconfig
+/// and without that key, only its length is verified.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Save {
     /// File or s3://BUCKET/KEY to write; with --every, the directory for the backups.
@@ -32,6 +36,8 @@ pub(crate) struct Save {
     endpoints: Vec<String>,
     #[command(flatten)]
     auth: CredentialArgs,
+    #[command(flatten)]
+    key: RecoveryKeyArgs,
     /// File format [default: xebec, or etcd with --endpoints].
     #[arg(long, value_enum)]
     format: Option<Format>,
@@ -76,7 +82,7 @@ impl Save {
         let backup = self.take().await?;
         let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         let extension = if self.format() == Format::Etcd { "db" } else { "snapshot" };
-        let name = series.name(time, backup.content.revision(), extension);
+        let name = series.name(time, backup.summary.revision, extension);
         self.write(&backup, &series.dir.join(&name)).await?;
         series.prune(&name).await
     }
@@ -92,28 +98,25 @@ impl Save {
 
     async fn take(&self) -> Result<BackupFile> {
         let native = self.format() == Format::Xebec;
+        let options = ReadOptions { recovery_key: self.key.load()?, ..ReadOptions::default() };
         let mut backup = if !self.endpoints.is_empty() {
             BackupFile::parse(
                 store_gateway::snapshot(&self.endpoints, &self.auth.credentials(), native).await?,
-                true,
+                &options,
             )?
         } else if let Some(data_dir) = &self.data_dir {
             source::from_data_dir(data_dir).await?
         } else {
-            self.source.take().await?
+            self.source.take(&options).await?
         };
         if !native && backup::Format::detect(&backup.bytes) == backup::Format::Native {
-            backup =
-                BackupFile::parse(State::parse(&backup.bytes)?.encode(backup::Format::Etcd).await?, true)?;
+            let state = backup.into_contents()?.history.expect("invariant: the native format has history");
+            backup = BackupFile::parse(state.encode(backup::Format::Etcd).await?, &options)?;
         }
-        if backup.sealed_keys.is_empty() && Layout::detect(backup.content.key_values()) == Some(Layout::Xebec)
-        {
-            let fix = match native && self.endpoints.is_empty() {
-                true => "run `xebec snapshot new-recovery-key` once",
-                false => "use --kubeconfig and the xebec format",
-            };
+        if backup.summary.recovery_key.is_none() && backup.layout() == Some(Layout::Xebec) {
             tracing::warn!(
-                "this backup lacks the cluster's keys, so it cannot be restored onto new hosts; {fix}"
+                "this backup is not encrypted and lacks the cluster's keys, so it cannot be restored onto new hosts; \
+                 use --kubeconfig and the xebec format"
             );
         }
         Ok(backup)

@@ -79,8 +79,9 @@ fn upgrade_and_backup_warnings(members: &[Value]) -> Vec<String> {
     let keys: Vec<&Value> =
         members.iter().filter_map(|member| member["backups"].get("recoveryKey")).collect();
     if !keys.is_empty() && keys.iter().all(|key| key.is_null()) {
-        warnings
-            .push("backups lack the cluster's keys; run `xebec snapshot new-recovery-key` once".to_owned());
+        warnings.push(
+            "backups fail without a recovery key; run `xebec snapshot new-recovery-key` once".to_owned(),
+        );
     }
     let mut versions = members.iter().filter_map(|member| member["version"].as_str());
     if versions.next().is_some_and(|first| versions.any(|other| other != first)) {
