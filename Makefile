@@ -3,9 +3,13 @@
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 DIR ?= $(CURDIR)/.xebec
 UP_FLAGS ?=
-XEBEC := $(CARGO_TARGET_DIR)/release/xebec
+# The Cargo profile of the binary. `quick` takes half as long to build as `release`; see Cargo.toml.
+PROFILE ?= quick
+XEBEC = $(CARGO_TARGET_DIR)/$(PROFILE)/xebec
 KUBECTL := $(CARGO_TARGET_DIR)/kubectl
 
+# Parts of the names of the scenarios that `make scenarios` runs; empty means all.
+FILTER ?=
 # Parts of `make acceptance` to run; empty means all.
 PARTS ?=
 # A regular expression that selects among the tests of `make conformance`; empty means all. If it matches no
@@ -27,9 +31,9 @@ NODES ?= 5000
 PODS ?= 150000
 
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
-ENSURE_XEBEC := { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
+ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build package lint check test nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-scale bench-upstream registry audit
+.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -42,7 +46,11 @@ down:
 
 build:
 	@.ci/packages run
-	cargo build --release --locked -p xebec
+	cargo build --profile $(PROFILE) --locked -p xebec
+
+# The fully optimized binary, which packages contain and benchmarks measure unless PROFILE is on the command line.
+release package bench-etcd bench-scale bench-upstream: PROFILE = release
+release: build
 
 # Builds a Debian package, a tarball and an OCI image in target/package/.
 package: build
@@ -52,19 +60,23 @@ package: build
 lint:
 	@.ci/packages build
 	cargo fmt --all --check
-	cargo clippy --all-targets --locked -- -D warnings
+	cargo clippy --profile quick --all-targets --locked -- -D warnings
 
-# The inner loop: formatting, lints and unit tests. The kubelet's live tests start containers, so they are left
-# to `make test`.
+# Formatting, lints and unit tests. The kubelet's live tests start containers, so they are left to `make test`.
 check: lint
-	cargo test --lib --bins --locked -- --skip live_tests::
+	tests/e2e/scripts/test --profile quick --locked --lib --bins -- --skip live_tests::
 
-# Everything: lints, unit, integration, documentation and end-to-end tests.
+# Everything: lints, unit, integration, documentation and end-to-end tests. It reuses the build of `make up`.
 test: lint
 	@.ci/packages test
-	cargo test --locked
+	tests/e2e/scripts/test --profile quick --locked
 
-# The long-running tests against the release build. Resumable; reports go to target/acceptance/.
+# Only the end-to-end scenarios.
+scenarios: build
+	@.ci/packages test
+	XEBEC=$(XEBEC) cargo test --profile quick --locked --workspace --test e2e -- $(FILTER)
+
+# The long-running tests. Resumable; writes docs/acceptance.md, and the reports to target/acceptance/.
 acceptance: build
 	@.ci/packages acceptance
 	XEBEC=$(XEBEC) tests/e2e/scripts/acceptance $(PARTS)
@@ -74,8 +86,8 @@ nightly: build
 	@.ci/packages test
 	tests/e2e/scripts/nightly $(XEBEC) $(CARGO_TARGET_DIR)/nightly $(NIGHTLY_MINUTES)
 
-# Upstream's conformance suite against the release build; reports go to target/conformance/. The images are local
-# stand-ins unless REAL_IMAGES=1.
+# Upstream's conformance suite; reports go to target/conformance/. The images are local stand-ins unless
+# REAL_IMAGES=1.
 conformance: build
 	@.ci/packages conformance
 	XEBEC=$(XEBEC) tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'

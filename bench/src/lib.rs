@@ -16,3 +16,10 @@ mod process;
 pub mod store;
 mod table;
 mod up;
+
+/// Says which build of Xebec this is. Only the release build is fully optimized.
+pub fn build() -> String {
+    let (version, profile) = (env!("CARGO_PKG_VERSION"), env!("XEBEC_PROFILE"));
+    let advice = if profile == "release" { "" } else { "; `make release` builds a faster one" };
+    format!("measured with xebec {version}, {profile} build{advice}")
+}

@@ -202,6 +202,7 @@ fn about(options: &Store, scale: &Scale, measured: &Measured) -> Result<Vec<Stri
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let cpus = std::thread::available_parallelism()?;
     let mut lines = vec![format!("{cpus} CPUs shared by servers and client, Linux {}", kernel.trim())];
+    lines.push(crate::build());
     for system in [cluster::System::Etcd, cluster::System::Xebec] {
         let parts: Vec<_> = measured.parts.iter().filter(|part| part.system == system).collect();
         if let Some(first) = parts.first() {

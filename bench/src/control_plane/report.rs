@@ -101,6 +101,7 @@ pub(super) fn record(dir: &Path, id: &str, run: &Run, mut runs: Vec<Run>, out: &
     let systems: Vec<&[Run]> = runs.chunk_by(|one, other| one.system == other.system).collect();
     let mut about =
         vec![format!("{}; medians of all runs; one HTTP/1.1 connection per concurrent request", run.size)];
+    about.push(crate::build());
     about.extend(
         systems.iter().map(|runs| format!("{} {}: {} run(s)", runs[0].system, runs[0].version, runs.len())),
     );
