@@ -13,12 +13,13 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
-use client::k8s_openapi::api::core::v1::Pod;
+use client::k8s_openapi::{self, NamespaceResourceScope};
 use client::kube::Api;
-use client::kube::api::{DeleteParams, PostParams};
+use client::kube::api::{DeleteParams, ObjectMeta, PostParams};
 use client::{Change, ClientTls, ConnectConfig, Connection, Informers, Trust};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
@@ -170,6 +171,37 @@ fn seconds(from: SystemTime, to: SystemTime) -> f64 {
     to.duration_since(from).unwrap_or_default().as_secs_f64()
 }
 
+/// A pod with an untyped spec and status. Decoding upstream's type would be half of this crate's code.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+struct Pod {
+    metadata: ObjectMeta,
+    spec: Value,
+    #[serde(skip_serializing)]
+    status: Value,
+}
+
+impl k8s_openapi::Resource for Pod {
+    const API_VERSION: &str = "v1";
+    const GROUP: &str = "";
+    const KIND: &str = "Pod";
+    const VERSION: &str = "v1";
+    const URL_PATH_SEGMENT: &str = "pods";
+    type Scope = NamespaceResourceScope;
+}
+
+impl k8s_openapi::Metadata for Pod {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
 /// The times at which the watch observed a pod's transitions.
 #[derive(Clone, Debug, Default)]
 struct Seen {
@@ -233,13 +265,14 @@ impl Observer {
 
     /// Creates a pod and returns the time of the successful request.
     async fn create(&self, name: &str) -> Result<SystemTime> {
-        let pod: Pod = serde_json::from_value(json!({
-            "metadata": {"name": name},
-            "spec": {
+        let pod = Pod {
+            metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() },
+            spec: json!({
                 "terminationGracePeriodSeconds": 0,
                 "containers": [{"name": "c", "image": IMAGE, "imagePullPolicy": "Never"}],
-            },
-        }))?;
+            }),
+            status: Value::Null,
+        };
         let deadline = SystemTime::now() + CONNECT_WAIT;
         loop {
             let requested_at = SystemTime::now();
@@ -281,14 +314,12 @@ fn note(seen: &mut BTreeMap<String, Seen>, change: &Change<Pod>) {
         return;
     };
     let entry = seen.entry(name(pod)).or_default();
-    if pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some()) {
+    if pod.spec["nodeName"].is_string() {
         entry.scheduled.get_or_insert(now);
     }
-    let status = pod.status.as_ref();
-    if status.and_then(|status| status.phase.as_deref()) == Some("Running") {
+    if pod.status["phase"] == "Running" {
         entry.running.get_or_insert(now);
-        let containers = status.and_then(|status| status.container_statuses.as_deref()).unwrap_or_default();
-        let id = containers.first().and_then(|container| container.container_id.as_deref());
+        let id = pod.status["containerStatuses"][0]["containerID"].as_str();
         entry.container = id.and_then(|id| id.strip_prefix("containerd://")).map(str::to_owned);
     }
 }
