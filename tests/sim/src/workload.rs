@@ -239,7 +239,7 @@ impl Client {
                 }
                 OpResult::Get(read) => {
                     // A read inside a transaction is checked like any other.
-                    debug_assert!(!succeeded, "invariant: only the failure branch reads");
+                    assert!(!succeeded, "invariant: only the failure branch reads");
                     self.record_read(called, Span::key(&conditions[at].key), None, true, read);
                 }
                 OpResult::Txn { .. } => {}

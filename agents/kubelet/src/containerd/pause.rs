@@ -84,7 +84,7 @@ fn code_x86_64() -> Vec<u8> {
     code.extend([0xb8, 34, 0, 0, 0]); // mov eax, pause
     code.extend([0x0f, 0x05]); // syscall
     code.extend([0xeb, 0xf7]); // jmp to "mov eax, pause"
-    debug_assert_eq!(code.len() as u64, LEN);
+    assert_eq!(code.len() as u64, LEN);
     code
 }
 

@@ -267,7 +267,7 @@ impl PeerNet for SimPeers {
     }
 
     fn serve(&self, service: Arc<dyn PeerService>) {
-        debug_assert!(
+        assert!(
             Executor::current().tag() == Tag::member(self.member),
             "invariant: a member registers only its own service"
         );
