@@ -2,11 +2,12 @@
 //! exec, attach or port-forward request gets one event at level `Metadata`. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/audit`.
 
+mod abandoned;
 mod capture;
 mod policy;
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use apimachinery::{ApiError, GroupVersionKind, time};
 use async_trait::async_trait;
@@ -14,18 +15,19 @@ use auth::UserInfo;
 use axum::body::Body;
 use bytes::Bytes;
 use http::header::USER_AGENT;
-use http::{Request, Response, StatusCode};
+use http::{Request, Response};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use registry::Registry;
+use registry::{Registry, Tally};
 use serde_json::{Value, json};
 
+pub(crate) use self::abandoned::AbandonedRequests;
 use self::capture::Observed;
 pub use self::policy::{AuditPolicy, AuditPolicyError};
 use self::policy::{Level, Stage, Treatment};
+use crate::flow_control::Account;
 use crate::request::call::AuditAnnotations;
 use crate::request::info::RequestInfo;
-use crate::tasks::Tasks;
 
 /// Audit policy: the resources whose error messages are omitted because they may quote a credential.
 const SENSITIVE_RESOURCES: [(&str, &str); 2] = [("", "secrets"), ("", "serviceaccounts/token")];
@@ -57,6 +59,8 @@ pub(crate) struct AuditContext {
     pub(crate) annotations: AuditAnnotations,
     /// Whether the handler panicked.
     pub(crate) panicked: bool,
+    /// Kept until the last event is recorded, so that a slow sink holds back new requests even if clients hang up.
+    pub(crate) account: Option<Arc<Account>>,
     /// `None` if auditing is disabled.
     trail: Option<Trail>,
 }
@@ -64,6 +68,11 @@ pub(crate) struct AuditContext {
 /// Response extension through which the create handler reports the name of the new object.
 #[derive(Clone, Debug)]
 pub(crate) struct CreatedName(pub(crate) String);
+
+/// Response extension of an upgraded connection. The request's last event is recorded when all clones are gone, so
+/// whatever serves the connection keeps one.
+#[derive(Clone, Default)]
+pub(crate) struct UpgradeScope(Arc<OnceLock<StreamEnd>>);
 
 /// The state from which the events of one request are built.
 struct Trail {
@@ -124,12 +133,27 @@ impl AuditContext {
         request.map(|body| Body::new(Observed { body, observe }))
     }
 
+    /// Notes what the status code does not tell: that nobody received the response, or that a request failed after
+    /// some of its writes had taken effect, or may have.
+    pub(crate) fn annotate_end(&self, is_hung_up: bool, writes: Tally) {
+        let mut annotations = self.annotations.lock();
+        if is_hung_up {
+            annotations.insert("xebec.io/client-hung-up".to_owned(), "true".to_owned());
+        }
+        if writes.applied > 0 && (self.error.is_some() || self.panicked) {
+            annotations.insert("xebec.io/writes-applied".to_owned(), writes.applied.to_string());
+        }
+        if writes.indeterminate > 0 {
+            annotations.insert("xebec.io/writes-indeterminate".to_owned(), writes.indeterminate.to_string());
+        }
+    }
+
     /// Records the remaining stages. `kind` is the kind of the requested resource.
     pub(crate) async fn finish(
         &self,
         info: &RequestInfo,
         kind: Option<&GroupVersionKind>,
-        tasks: &Tasks,
+        abandoned: &AbandonedRequests,
         mut response: Response<Body>,
     ) -> Response<Body> {
         let Some(trail) = &self.trail else { return response };
@@ -159,15 +183,17 @@ impl AuditContext {
             }
             trail.sink.record(event).await;
         }
-        // An upgraded connection outlives its response body, so its end cannot be observed here.
-        let ends_with_body = is_stream && response.status() != StatusCode::SWITCHING_PROTOCOLS;
         if has_policy
-            && ends_with_body
+            && is_stream
             && trail.treatment.is_some()
             && let Some(event) = self.event(info, &treatment, Stage::ResponseComplete, Some(&response))
         {
             let (sink, registry) = (Arc::clone(&trail.sink), Arc::clone(&trail.registry));
-            let end = StreamEnd { event, sink, registry, tasks: tasks.clone() };
+            let end = StreamEnd { event, sink, registry, abandoned: abandoned.clone() };
+            if let Some(UpgradeScope(slot)) = response.extensions_mut().remove() {
+                slot.get_or_init(|| end);
+                return response;
+            }
             let observe = move |_: &[u8]| {
                 let _held = &end;
             };
@@ -244,16 +270,14 @@ struct StreamEnd {
     event: Value,
     sink: Arc<dyn AuditSink>,
     registry: Arc<Registry>,
-    tasks: Tasks,
+    abandoned: AbandonedRequests,
 }
 
 impl Drop for StreamEnd {
     fn drop(&mut self) {
         let (mut event, sink) = (self.event.take(), Arc::clone(&self.sink));
         event["stageTimestamp"] = json!(stamp(self.registry.now()));
-        if tokio::runtime::Handle::try_current().is_ok() {
-            self.tasks.spawn(async move { sink.record(event).await });
-        }
+        self.abandoned.finish(Box::pin(async move { sink.record(event).await }));
     }
 }
 

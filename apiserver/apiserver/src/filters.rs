@@ -5,6 +5,7 @@
 
 pub(crate) mod authentication;
 mod authorization;
+mod cancellation;
 mod cost;
 mod fence;
 mod priority_and_fairness;
@@ -22,6 +23,7 @@ use kinds::Catalog;
 use tower::ServiceExt;
 
 use self::authentication::Peer;
+use self::cancellation::{Exchange, Lifetime};
 use crate::audit::AuditContext;
 use crate::backends::Backends;
 use crate::change_feed;
@@ -63,8 +65,21 @@ impl FilterChain {
         FilterChain { server, backends, routes }
     }
 
-    /// Handles one request. Errors and panics become `Status` responses.
-    pub(crate) async fn serve(&self, peer: &Peer, request: Request<Body>) -> Response<Body> {
+    /// Handles one request. Errors and panics become `Status` responses. Dropping the future ends the request as
+    /// [`cancellation`] describes.
+    pub(crate) async fn serve(self: &Arc<Self>, peer: &Arc<Peer>, request: Request<Body>) -> Response<Body> {
+        let lifetime = Arc::new(Lifetime::default());
+        let work = Arc::clone(self).respond(Arc::clone(peer), request, Arc::clone(&lifetime)).boxed();
+        Exchange::new(&self.server, lifetime, work).await
+    }
+
+    async fn respond(
+        self: Arc<Self>,
+        peer: Arc<Peer>,
+        request: Request<Body>,
+        lifetime: Arc<Lifetime>,
+    ) -> Response<Body> {
+        let peer = &*peer;
         let started = tokio::time::Instant::now();
         let query = request.uri().query().unwrap_or_default();
         let info = RequestInfo::parse(request.method(), request.uri().path(), query);
@@ -82,17 +97,22 @@ impl FilterChain {
             AuditContext::new(audit, &self.server.registry, &request, peer.ip(), &audit_id);
         let catalog = self.server.registry.catalog().snapshot();
 
-        let outcome = AssertUnwindSafe(self.filter(
-            peer,
-            Arc::clone(&catalog),
-            &info,
-            request,
-            &audit_id,
-            &mut audit_context,
-            &mut flow,
-        ))
-        .catch_unwind()
-        .await;
+        let filtered = self
+            .filter(
+                peer,
+                Arc::clone(&catalog),
+                &info,
+                request,
+                &audit_id,
+                &mut audit_context,
+                &mut flow,
+                &lifetime,
+            )
+            .boxed();
+        let outcome =
+            AssertUnwindSafe(lifetime.until_hang_up(&self.server, &info, filtered)).catch_unwind().await;
+        let writes = lifetime.proposals.tally();
+        flow.is_terminated |= writes.is_closed && !matches!(outcome, Ok(Ok(_)));
         let mut response = match outcome {
             Ok(Ok(mut response)) => {
                 audit_context.error = response.extensions_mut().remove();
@@ -112,7 +132,8 @@ impl FilterChain {
         };
 
         let gvk = catalog.resource(&info.group, &info.version, &info.resource).map(|kind| &kind.gvk);
-        response = audit_context.finish(&info, gvk, &self.server.tasks, response).await;
+        audit_context.annotate_end(lifetime.is_hung_up(), writes);
+        response = audit_context.finish(&info, gvk, &self.server.abandoned, response).await;
 
         let response_bytes = response::length(&response);
         let account = response.extensions_mut().remove::<Arc<Account>>();
@@ -169,6 +190,7 @@ impl FilterChain {
         audit_id: &str,
         audit_context: &mut AuditContext,
         flow: &mut priority_and_fairness::Outcome,
+        lifetime: &Lifetime,
     ) -> HandlerResult {
         let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
         if let Some(OnAuthenticated(notify)) = request.extensions_mut().remove()
@@ -185,6 +207,7 @@ impl FilterChain {
         let account =
             priority_and_fairness::acquire(&self.server, &catalog, info, &user, &query, body, flow).await?;
         let account = Arc::new(account);
+        audit_context.account = Some(Arc::clone(&account));
         authorization::authorize(&self.server, info, &user, &query, request.headers(), audit_context).await?;
         let fence = fence::fencing_token(info, &user, request.headers())?;
         let call = ApiCall {
@@ -197,6 +220,7 @@ impl FilterChain {
             is_in_process: matches!(peer, Peer::InProcess(_)),
             audit_id: audit_id.to_owned(),
             fence,
+            proposals: Arc::clone(&lifetime.proposals),
             now: self.server.registry.now(),
             annotations: Arc::clone(&audit_context.annotations),
             warnings: parking_lot::Mutex::default(),
@@ -211,21 +235,15 @@ impl FilterChain {
             return result.map(|response| cost::holding(response, memory));
         }
         let timeout = timeout::request_timeout(&call.query)?.saturating_sub(flow.waited);
-        let result = tokio::time::timeout(timeout, self.handle(call, request)).await;
+        let result =
+            lifetime.until_timeout(&self.server, info, timeout, self.handle(call, request).boxed()).await;
         flow.in_webhooks = *account.in_webhooks.lock();
-        match result {
-            Ok(result) => result.map(|mut response| {
-                response.extensions_mut().insert(account);
-                response
-            }),
-            Err(_) => {
-                flow.is_terminated = true;
-                Err(ApiError::timeout("request did not complete within the allotted timeout", 0))
-            }
-        }
+        let mut response = result?;
+        response.extensions_mut().insert(account);
+        Ok(response)
     }
 
-    async fn handle(&self, mut call: ApiCall, request: Request<Body>) -> HandlerResult {
+    async fn handle(&self, mut call: ApiCall, mut request: Request<Body>) -> HandlerResult {
         if let Some(remote) = self.server.aggregator.route(&call.info.path) {
             return Box::pin(remote.proxy(&self.server.webhook_client, &self.server.tasks, &call, request))
                 .await;
@@ -244,6 +262,7 @@ impl FilterChain {
                 result => result,
             };
         }
+        request.extensions_mut().insert(Arc::clone(&call.proposals));
         let routed = self.routes.clone().oneshot(request);
         // Health checks must not wait for a turn behind other anonymous requests.
         let is_metered = !auth::is_open_to_anonymous(&call.info.path);

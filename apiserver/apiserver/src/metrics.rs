@@ -82,6 +82,8 @@ pub(crate) struct Metrics {
     pub(crate) watches: Gauge,
     /// Requests whose handler panicked.
     pub(crate) panics: Counter,
+    /// Audit events that were dropped.
+    pub(crate) audit_errors: Counter,
     /// Watch events sent.
     pub(crate) watch_events: Counter,
 }
@@ -128,6 +130,7 @@ impl Metrics {
             counter
         };
         let panics = counter("apiserver_request_panics", "Requests whose handler panicked");
+        let audit_errors = counter("apiserver_audit_error", "Audit events that were dropped");
         let watch_events = counter("apiserver_watch_events", "Watch events sent");
         Metrics {
             registry,
@@ -145,6 +148,7 @@ impl Metrics {
             resource_objects,
             watches,
             panics,
+            audit_errors,
             watch_events,
         }
     }

@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::audit::UpgradeScope;
 use crate::response::HandlerResult;
 use crate::tasks::Tasks;
 
@@ -195,7 +196,10 @@ pub(crate) async fn forward_over(
         ));
     };
     let node_upgrade = hyper::upgrade::on(&mut response);
+    let scope = UpgradeScope::default();
+    response.extensions_mut().insert(scope.clone());
     tasks.spawn(async move {
+        let _scope = scope;
         tokio::select! {
             () = stop.cancelled() => {}
             () = tunnel(client_upgrade, node_upgrade) => {}

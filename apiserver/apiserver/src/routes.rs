@@ -9,7 +9,9 @@ use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
 use http::header::ACCEPT;
-use http::{HeaderMap, Response, StatusCode};
+use http::request::Parts;
+use http::{HeaderMap, Request, Response, StatusCode};
+use registry::{Effect, Proposals};
 use serde_json::{Value, json};
 
 use crate::backends::Backends;
@@ -55,7 +57,7 @@ pub(crate) fn router(
     let mut router = Router::new();
     for Extension { path, handler } in extensions {
         let reader = Arc::clone(&handler);
-        let write = post(move |headers: HeaderMap, body: Body| extension(handler, headers, body));
+        let write = post(move |request: Request<Body>| extension(handler, request));
         router = router.route(path, write.get(move |headers: HeaderMap| read_extension(reader, headers)));
     }
     router
@@ -96,19 +98,29 @@ pub(crate) fn router(
         .with_state(RouterState { server, backends })
 }
 
-async fn extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap, body: Body) -> Response<Body> {
+async fn extension(handler: Arc<dyn ExtensionHandler>, request: Request<Body>) -> Response<Body> {
     const BINARY: &str = "application/octet-stream";
+    let (Parts { headers, mut extensions, .. }, body) = request.into_parts();
     if headers.get(ACCEPT).is_some_and(|accepted| accepted == BINARY) {
         return match handler.download().await {
             Ok(chunks) => response::bytes(StatusCode::OK, BINARY, "").map(|_| Body::from_stream(chunks)),
             Err(error) => response::error(&error, Format::JSON),
         };
     }
-    let reply = match read_body(body).await {
-        Ok(body) => handler.handle(&body).await,
-        Err(error) => Err(error),
+    let proposals: Arc<Proposals> = extensions.remove().unwrap_or_default();
+    let reply = async {
+        let body = read_body(body).await?;
+        // The handler may write to the store on its own, so all of it counts as one proposal.
+        let proposal = proposals.begin()?;
+        let reply = handler.handle(&body).await;
+        proposal.finish(match &reply {
+            Ok(_) => Effect::Applied,
+            Err(error) if error.code >= 500 => Effect::Indeterminate,
+            Err(_) => Effect::Rejected,
+        });
+        reply
     };
-    extension_response(&headers, reply)
+    extension_response(&headers, reply.await)
 }
 
 async fn read_extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap) -> Response<Body> {

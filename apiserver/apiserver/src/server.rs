@@ -20,7 +20,7 @@ use store_api::StoreHandle;
 use tokio::net::TcpListener;
 
 use crate::aggregator::{Aggregator, FrontProxy};
-use crate::audit::AuditSink;
+use crate::audit::{AbandonedRequests, AuditSink};
 use crate::authorizer::ServerAuthorizer;
 use crate::backends::Backends;
 use crate::backends::catalog::CatalogBackend;
@@ -154,6 +154,7 @@ impl ApiServer {
                 tasks.clone(),
                 config.front_proxy,
             ),
+            abandoned: AbandonedRequests::new(tasks.clone(), metrics.audit_errors.clone()),
             webhook_client,
             egress,
             tokens: config.tokens,

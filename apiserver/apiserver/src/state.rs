@@ -11,7 +11,7 @@ use store_api::StoreHandle;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::aggregator::Aggregator;
-use crate::audit::AuditSink;
+use crate::audit::{AbandonedRequests, AuditSink};
 use crate::authorizer::{Decide, ServerAuthorizer};
 use crate::custom_resources::CustomResources;
 use crate::dynamic_admission::DynamicAdmission;
@@ -58,6 +58,7 @@ pub(crate) struct ServerState {
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
     pub(crate) node_activity: NodeActivity,
     pub(crate) audit: Option<Arc<dyn AuditSink>>,
+    pub(crate) abandoned: AbandonedRequests,
     pub(crate) tasks: Tasks,
     /// Limits the connections that are being opened, per tenant and node.
     pub(crate) kubelet_dials: KeyedSemaphore,

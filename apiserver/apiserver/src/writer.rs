@@ -6,7 +6,6 @@ use apimachinery::{ApiError, object};
 use kinds::Kind;
 use registry::{NoAdmission, ReadAt, Registry, RequestContext, Update, UpdatePart};
 use serde_json::Value;
-use store_api::{Author, WriteContext};
 
 /// Group and resource of APIServices.
 pub(crate) const API_SERVICES: (&str, &str) = ("apiregistration.k8s.io", "apiservices");
@@ -31,14 +30,7 @@ impl<'a> Writer<'a> {
     }
 
     fn context(&self, verb: &str) -> RequestContext {
-        let author = Author {
-            user: "system:apiserver".to_owned(),
-            verb: verb.to_owned(),
-            field_manager: "kube-apiserver".to_owned(),
-            request_id: self.registry.new_uid(),
-        };
-        let write = WriteContext { author, fence: None };
-        RequestContext { write, now: self.registry.now(), dry_run: false, is_apply: false }
+        self.registry.own_context(verb, "kube-apiserver")
     }
 
     /// Reads an object from local state.

@@ -14,7 +14,6 @@ use auth::bootstrap_policy::{Reconciled, reconcile};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use kinds::Kind;
 use serde_json::{Value, json};
-use store_api::{Author, WriteContext};
 
 use crate::admission::NoAdmission;
 use crate::codec::StoredObject;
@@ -69,20 +68,7 @@ fn has_namespace(registry: &Registry, name: &str) -> Result<bool, ApiError> {
 }
 
 fn context(registry: &Registry, verb: &str) -> RequestContext {
-    RequestContext {
-        write: WriteContext {
-            author: Author {
-                user: "system:apiserver".to_owned(),
-                verb: verb.to_owned(),
-                field_manager: "xebec-bootstrap".to_owned(),
-                request_id: registry.new_uid(),
-            },
-            fence: None,
-        },
-        now: registry.now(),
-        dry_run: false,
-        is_apply: false,
-    }
+    registry.own_context(verb, "xebec-bootstrap")
 }
 
 async fn create_missing(registry: &Registry, objects: Vec<Value>) -> Result<(), ApiError> {

@@ -2,6 +2,7 @@
 //! `Store.DeleteCollection`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use apimachinery::{ApiError, object};
 use futures::stream::{self, StreamExt};
@@ -49,7 +50,7 @@ impl Registry {
             state = match attempt {
                 Ok(Ok(deleted)) => return Ok(deleted),
                 Ok(Err(newer)) => newer,
-                Err(error) if state.fresh => return Err(error),
+                Err(error) if state.fresh || !context.may_retry() => return Err(error),
                 Err(_) => self.read_state(&key, true).await?,
             };
         }
@@ -136,17 +137,27 @@ impl Registry {
                 .filter_map(|item| item.to_untyped_value().ok())
                 .map(|value: Value| (object::namespace(&value).to_owned(), object::name(&value).to_owned()))
                 .collect();
+            // After a failure no further delete starts, but those that have started may be proposed already.
+            let has_failed = AtomicBool::new(false);
             let mut results = stream::iter(names)
+                .take_while(|_| std::future::ready(!has_failed.load(Ordering::Relaxed)))
                 .map(|(namespace, name)| async move {
                     self.delete(context, kind, &namespace, &name, options, admission).await
                 })
                 .buffered(COLLECTION_CONCURRENCY);
+            let mut failure = None;
             while let Some(result) = results.next().await {
                 match result {
                     Ok(result) => deleted.push(result.object),
                     Err(error) if error.code == 404 => {}
-                    Err(error) => return Err(error),
+                    Err(error) => {
+                        has_failed.store(true, Ordering::Relaxed);
+                        failure.get_or_insert(error);
+                    }
                 }
+            }
+            if let Some(error) = failure {
+                return Err(error);
             }
             match found.continue_token {
                 Some(token) if list.limit == 0 => page.continue_token = Some(token),

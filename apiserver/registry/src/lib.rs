@@ -12,7 +12,9 @@
 //!   the object, such as an allocated IP or a charged quota, is part of the same transaction.
 //! - A write may start from stale local state, but it is rejected only on the basis of the latest state.
 //! - Timestamps, UIDs and generated names are chosen before a write is proposed.
-//! - Retries are bounded. When they are exhausted, the request fails with 409.
+//! - Retries are bounded. When they are exhausted, the request fails with 409. A write whose outcome is unknown is
+//!   not retried.
+//! - Every proposal is entered in the request's [`Proposals`]. Before it, an operation may be dropped at any point.
 //!
 //! # Out of scope
 //! HTTP, authorization and admission plugins (called through [`AdmissionHook`]). There is no watch cache:
@@ -39,6 +41,7 @@ pub mod keys;
 mod list;
 pub mod migration;
 pub mod options;
+mod proposals;
 pub mod registry;
 mod resources;
 mod selection;
@@ -58,6 +61,7 @@ pub use environment::{Environment, SystemEnvironment};
 pub use history::AsOf;
 pub use list::ListPage;
 pub use options::{DeleteOptions, ListOptions, Propagation, ReadAt, WatchFrom, WatchOptions};
+pub use proposals::{Effect, Proposal, Proposals, Tally};
 pub use registry::{Registry, RequestContext, track_fields};
 pub use resources::service_allocator::{DNS_ADDRESS_NUMBER, ServiceRanges};
 pub use update::{Update, UpdatePart};

@@ -9,13 +9,14 @@ use jiff::Timestamp;
 use kinds::{Kind, SharedCatalog};
 use serde_json::Value;
 use store_api::{
-    Command, Compare, CompareTarget, Consistency, KeyRange, KeyValue, Op, OpResult, Revision, StoreHandle,
-    StoreLeaseId, Txn, WriteContext,
+    Author, Command, Compare, CompareTarget, Consistency, KeyRange, KeyValue, Op, OpResult, Revision,
+    StoreHandle, StoreLeaseId, Txn, WriteContext, WriteError,
 };
 
 use crate::environment::Environment;
 use crate::hooks::{HookContext, HookTable, SideOps};
 use crate::options::ReadAt;
+use crate::proposals::{Effect, Proposals};
 use crate::resources::service_allocator::ServiceRanges;
 use crate::selection::AttributeCache;
 use crate::selector_index::SelectorIndexes;
@@ -67,6 +68,17 @@ pub struct RequestContext {
     pub dry_run: bool,
     /// Whether `managedFields` was already updated by server-side apply.
     pub is_apply: bool,
+    /// The ledger of the request's writes.
+    pub proposals: Arc<Proposals>,
+}
+
+impl RequestContext {
+    /// Returns whether a failed attempt may be repeated. After a proposal with an unknown outcome, a second one
+    /// could apply a patch twice, or report the first one's effect as a conflict.
+    pub(crate) fn may_retry(&self) -> bool {
+        let tally = self.proposals.tally();
+        tally.indeterminate == 0 && !tally.is_closed
+    }
 }
 
 /// The state of a key as read by one attempt of an operation.
@@ -141,6 +153,18 @@ impl Registry {
     /// Returns a random name suffix of `length` characters.
     pub fn random_suffix(&self, length: usize) -> String {
         crate::environment::random_suffix(self.environment.as_ref(), length)
+    }
+
+    /// Returns the context of a write that the API server makes on its own behalf.
+    pub fn own_context(&self, verb: &str, field_manager: &str) -> RequestContext {
+        let author = Author {
+            user: "system:apiserver".to_owned(),
+            verb: verb.to_owned(),
+            field_manager: field_manager.to_owned(),
+            request_id: self.new_uid(),
+        };
+        let write = WriteContext { author, fence: None };
+        RequestContext { write, now: self.now(), dry_run: false, is_apply: false, proposals: Arc::default() }
     }
 
     /// Waits until local reads satisfy the consistency `at`.
@@ -229,9 +253,15 @@ impl Registry {
         let mut success = vec![op];
         success.extend(side.success);
         let failure = vec![Op::Get { range: KeyRange::key(key), limit: 1 }];
+        let proposal = context.proposals.begin()?;
         let started = tokio::time::Instant::now();
         let result =
             self.store.txn(Txn { compare, success, failure }, context.write.clone(), WRITE_TIMEOUT).await;
+        proposal.finish(match &result {
+            Ok(result) if result.succeeded => Effect::Applied,
+            Err(WriteError::Unknown(_)) => Effect::Indeterminate,
+            Ok(_) | Err(_) => Effect::Rejected,
+        });
         if let Some(observe) = self.commit_observer.get() {
             observe(&context.write.author.verb, started.elapsed());
         }

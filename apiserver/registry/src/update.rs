@@ -70,7 +70,7 @@ impl Registry {
             state = match attempt {
                 Ok(Attempt::Done(stored)) => return Ok(stored),
                 Ok(Attempt::Retry(newer)) => newer,
-                Err(error) if state.fresh => return Err(error),
+                Err(error) if state.fresh || !context.may_retry() => return Err(error),
                 Err(_) => self.read_state(&key, true).await?,
             };
         }

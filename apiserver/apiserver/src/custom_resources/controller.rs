@@ -14,7 +14,6 @@ use kinds::Catalog;
 use kinds::custom_resource::{CLEANUP_FINALIZER, definitions_resource, set_condition};
 use registry::{DeleteOptions, ListOptions, NoAdmission, RequestContext, Update, UpdatePart};
 use serde_json::Value;
-use store_api::{Author, WriteContext};
 
 use super::{CustomResources, Loaded};
 
@@ -101,12 +100,5 @@ async fn update(
 }
 
 fn context(state: &CustomResources, verb: &str) -> RequestContext {
-    let author = Author {
-        user: "system:apiserver".to_owned(),
-        verb: verb.to_owned(),
-        field_manager: "kube-apiserver".to_owned(),
-        request_id: state.registry.new_uid(),
-    };
-    let write = WriteContext { author, fence: None };
-    RequestContext { write, now: state.registry.now(), dry_run: false, is_apply: false }
+    state.registry.own_context(verb, "kube-apiserver")
 }

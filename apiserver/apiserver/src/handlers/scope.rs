@@ -63,6 +63,7 @@ impl ResourceRequest<'_> {
             now: self.call.now,
             dry_run: self.call.dry_run(),
             is_apply: false,
+            proposals: Arc::clone(&self.call.proposals),
         }
     }
 

@@ -10,6 +10,7 @@ use http::HeaderMap;
 use jiff::Timestamp;
 use kinds::Catalog;
 use parking_lot::Mutex;
+use registry::Proposals;
 use store_api::{Author, Term, WriteContext};
 
 use crate::flow_control::Account;
@@ -46,6 +47,8 @@ pub(crate) struct ApiCall {
     pub(crate) audit_id: String,
     /// Fencing token: the term of the leader lease that the writer holds.
     pub(crate) fence: Option<Term>,
+    /// The writes that the request has proposed.
+    pub(crate) proposals: Arc<Proposals>,
     /// Time at which the request was received.
     pub(crate) now: Timestamp,
     /// Annotations for the audit event.

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::api::{Api, eventually};
+use crate::node_proxy::{Echo, add_pod, send_request};
 
 const HEADER: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\n";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -82,6 +83,25 @@ async fn watch_is_recorded_in_three_stages() {
     let watch = api.watch(&format!("{MAPS}?watch=true")).await;
     assert_eq!(log.stages(), ["RequestReceived", "ResponseStarted"]);
     drop(watch);
+    eventually("the last stage", async || log.stages().get(2) == Some(&json!("ResponseComplete"))).await;
+}
+
+#[tokio::test]
+async fn upgraded_connection_is_complete_when_it_closes() {
+    let rules = "rules: [{level: Metadata, resources: [{group: '', resources: [pods/exec]}]}]";
+    let log =
+        Arc::new(Log(AuditPolicy::parse(&format!("{HEADER}{rules}")).expect("a policy"), Mutex::default()));
+    let api = Api::configured(|config| {
+        config.audit = Some(log.clone());
+        config.nodes = Some(Arc::new(Echo));
+    })
+    .await;
+    let (token, pods) = (add_pod(&api).await, "/api/v1/namespaces/default/pods");
+    eventually("the role", async || send_request(&api, &token, pods, false).await.status() == 200).await;
+    let response = send_request(&api, &token, &format!("{pods}/p/exec?command=cat&stdout=true"), true).await;
+    let stream = hyper::upgrade::on(response).await.expect("an upgrade");
+    assert_eq!(log.stages(), ["RequestReceived", "ResponseStarted"]);
+    drop(stream);
     eventually("the last stage", async || log.stages().get(2) == Some(&json!("ResponseComplete"))).await;
 }
 

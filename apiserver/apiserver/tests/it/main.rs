@@ -2,6 +2,7 @@
 
 mod allocations;
 mod api;
+mod gate;
 mod https_server;
 mod store;
 
@@ -11,6 +12,7 @@ mod audit;
 mod audit_policy;
 mod authorization;
 mod bootstrap;
+mod cancellation;
 mod client_certificates;
 mod conversion;
 mod cost;

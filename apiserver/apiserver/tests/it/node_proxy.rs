@@ -23,7 +23,7 @@ use tokio_rustls::TlsConnector;
 use crate::api::Api;
 
 /// A fake kubelet. After an upgrade it sends the request path, then echoes its input in upper case.
-struct Echo;
+pub(crate) struct Echo;
 
 #[async_trait]
 impl NodeDialer for Echo {
@@ -124,7 +124,13 @@ async fn with_pod() -> (Api, String) {
 
 async fn with_pod_on(kubelet: Arc<dyn NodeDialer>) -> (Api, String) {
     let api = Api::start_with(Some(kubelet)).await;
-    let token = with_token(&api).await;
+    let token = add_pod(&api).await;
+    (api, token)
+}
+
+/// Creates the Pod `default/p` on a node, and returns a token that may do everything.
+pub(crate) async fn add_pod(api: &Api) -> String {
+    let token = with_token(api).await;
     api.post("/api/v1/nodes", &json!({"metadata": {"name": "n1"}})).await.expect(201);
     let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});
     api.patch("/api/v1/nodes/n1/status", "application/merge-patch+json", &status).await.expect(200);
@@ -133,7 +139,7 @@ async fn with_pod_on(kubelet: Arc<dyn NodeDialer>) -> (Api, String) {
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "busybox:1"}]},
     });
     api.post("/api/v1/namespaces/default/pods", &pod).await.expect(201);
-    (api, token)
+    token
 }
 
 /// Sends one HTTP/1.1 request on a new connection that supports upgrades.

@@ -14,6 +14,8 @@ use store_api::{
 use store_mvcc::{Mvcc, Search, WatchHub, Written};
 use tokio::sync::watch;
 
+use crate::gate::Gate;
+
 pub(crate) struct TestStore {
     mvcc: Mutex<Mvcc>,
     reader: store_mvcc::Reader,
@@ -23,8 +25,15 @@ pub(crate) struct TestStore {
     pub(crate) has_quorum: AtomicBool,
     /// Whether this member holds the leader lease.
     pub(crate) is_leader: AtomicBool,
+    /// The writes of [`GATED_USER`] pass this gate before they are applied.
+    pub(crate) proposed: Gate,
+    /// They pass this one before their outcome is reported.
+    pub(crate) applied: Gate,
+    /// While this is true, their outcome is reported as unknown.
+    pub(crate) loses_outcomes: AtomicBool,
 }
 
+pub(crate) const GATED_USER: &str = "gated";
 pub(crate) const TERM: Term = Term(3);
 
 impl TestStore {
@@ -38,7 +47,19 @@ impl TestStore {
             lease_changes: watch::Sender::new(0),
             has_quorum: AtomicBool::new(true),
             is_leader: AtomicBool::new(true),
+            proposed: Gate::default(),
+            applied: Gate::default(),
+            loses_outcomes: AtomicBool::new(false),
         }
+    }
+
+    fn apply(&self, command: &Command, context: &WriteContext) -> Result<CommandOutcome, WriteError> {
+        let mut mvcc = self.mvcc.lock();
+        let at = LogIndex(mvcc.applied().0.0 + 1);
+        let written = Written { at: WrittenAt::of(SystemTime::now()), author: Some(&context.author) };
+        let applied = mvcc.entry(at, TERM, |entry| entry.apply(command, context.fence, written));
+        self.hub.publish([&applied.effect]);
+        applied.outcome
     }
 
     fn member() -> Member {
@@ -59,12 +80,16 @@ impl Store for TestStore {
         context: WriteContext,
         _: Duration,
     ) -> Result<CommandOutcome, WriteError> {
-        let mut mvcc = self.mvcc.lock();
-        let at = LogIndex(mvcc.applied().0.0 + 1);
-        let written = Written { at: WrittenAt::of(SystemTime::now()), author: Some(&context.author) };
-        let applied = mvcc.entry(at, TERM, |entry| entry.apply(&command, context.fence, written));
-        self.hub.publish([&applied.effect]);
-        applied.outcome
+        if context.author.user != GATED_USER {
+            return self.apply(&command, &context);
+        }
+        self.proposed.pass().await;
+        let outcome = self.apply(&command, &context);
+        self.applied.pass().await;
+        if self.loses_outcomes.load(Ordering::Relaxed) {
+            return Err(WriteError::Unknown("timed out".into()));
+        }
+        outcome
     }
 
     async fn barrier(&self, consistency: Consistency, timeout: Duration) -> Result<Revision, ReadError> {
