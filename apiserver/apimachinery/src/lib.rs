@@ -29,7 +29,7 @@ pub mod time;
 pub mod weight;
 pub mod yaml;
 
-pub use resources::quantity;
+pub use resources::{duration, json, quantity};
 
 pub use field_error::{FieldError, FieldErrors, Path};
 pub use gvk::{GroupKind, GroupResource, GroupVersion, GroupVersionKind, GroupVersionResource};

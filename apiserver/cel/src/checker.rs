@@ -204,7 +204,7 @@ impl<'d> Checker<'d> {
         let Some(arg) = call.args.get(usize::from(is_pattern)) else { return };
         let Some(text) = arg.string_literal() else { return };
         let valid = match &*call.name {
-            "duration" => time::parse_duration(text).is_some(),
+            "duration" => resources::duration::parse_nanos(text).is_ok(),
             "timestamp" => time::parse_timestamp(text).is_some(),
             _ if is_pattern => !Pattern::is_malformed(text),
             _ => true,

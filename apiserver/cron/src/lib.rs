@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use resources::duration::{self, DurationError};
 use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, Zoned};
@@ -74,8 +75,8 @@ pub enum ScheduleError {
     #[error("unrecognized descriptor: {0}")]
     Descriptor(String),
     /// The duration after `@every` is invalid.
-    #[error("failed to parse duration @every {0}: time: invalid duration {0:?}")]
-    Duration(String),
+    #[error("failed to parse duration @every {0}: {1}")]
+    Duration(String, DurationError),
 }
 
 struct Bounds {
@@ -187,38 +188,14 @@ fn parse_descriptor(text: &str) -> Result<Schedule, ScheduleError> {
             let Some(interval) = text.strip_prefix("@every ") else {
                 return Err(ScheduleError::Descriptor(text.to_owned()));
             };
-            return duration(interval)
-                .map(Schedule::Every)
-                .ok_or_else(|| ScheduleError::Duration(interval.to_owned()));
+            let nanos = duration::parse_nanos(interval)
+                .map_err(|error| ScheduleError::Duration(interval.to_owned(), error))?;
+            // Intervals are whole seconds, and at least one.
+            let seconds = (nanos / 1_000_000_000).max(1);
+            return Ok(Schedule::Every(Duration::from_secs(seconds.unsigned_abs())));
         }
     };
     Schedule::parse(fields)
-}
-
-/// Parses a Go duration such as `1h30m` or `1.5h`, truncated to whole seconds with a minimum of one.
-fn duration(text: &str) -> Option<Duration> {
-    let mut seconds = 0.0;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let is_number = |c: char| c.is_ascii_digit() || c == '.';
-        let (number, tail) = rest.split_at(rest.find(|c: char| !is_number(c))?);
-        let (unit, after) = tail.split_at(tail.find(is_number).unwrap_or(tail.len()));
-        let factor = match unit {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" | "μs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        seconds += number.parse::<f64>().ok()? * factor;
-        rest = after;
-    }
-    // The upper bound prevents timestamp overflow. The added microsecond compensates for floating-point
-    // rounding.
-    let fits = !text.is_empty() && seconds < f64::from(u32::MAX);
-    fits.then(|| Duration::from_secs(Duration::from_secs_f64(seconds + 1e-6).as_secs().max(1)))
 }
 
 /// Parses one field into its bit set and whether it contains a wildcard.
@@ -373,7 +350,7 @@ mod tests {
         check("1-2-3 * * * *", "too many hyphens: 1-2-3");
         check("1/2/3 * * * *", "too many slashes: 1/2/3");
         check("@never", "unrecognized descriptor: @never");
-        check("@every 5", "failed to parse duration @every 5: time: invalid duration \"5\"");
+        check("@every 5", "failed to parse duration @every 5: time: missing unit in duration \"5\"");
         assert!(zone("Nowhere/At_All").is_none());
     }
 }

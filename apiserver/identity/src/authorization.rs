@@ -47,10 +47,11 @@ enum Mode {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct WebhookConfig {
+    #[serde(deserialize_with = "config::duration")]
     timeout: SignedDuration,
-    #[serde(rename = "authorizedTTL", default)]
+    #[serde(rename = "authorizedTTL", default, deserialize_with = "config::duration")]
     authorized_ttl: SignedDuration,
-    #[serde(rename = "unauthorizedTTL", default)]
+    #[serde(rename = "unauthorizedTTL", default, deserialize_with = "config::duration")]
     unauthorized_ttl: SignedDuration,
     cache_authorized_requests: Option<bool>,
     cache_unauthorized_requests: Option<bool>,

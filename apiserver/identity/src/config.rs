@@ -1,6 +1,7 @@
 //! What the `apiserver.config.k8s.io` configuration files have in common.
 
-use serde::Deserialize;
+use jiff::SignedDuration;
+use serde::{Deserialize, Deserializer};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -50,6 +51,12 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str, kind: &str) -> Result<T, Co
     let mut document = Value::Object(fields);
     remove_nulls(&mut document);
     T::deserialize(document).map_err(ConfigError::new)
+}
+
+/// Deserializes a `metav1.Duration`.
+pub(crate) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SignedDuration, D::Error> {
+    let nanos = resources::duration::parse_nanos(&String::deserialize(deserializer)?);
+    nanos.map(SignedDuration::from_nanos).map_err(serde::de::Error::custom)
 }
 
 /// A key without a value, such as a list whose entries are commented out, means unset.

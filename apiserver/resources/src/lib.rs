@@ -8,6 +8,7 @@
 //!
 //! [`zero_values`] defines the stored form of built-in objects, which both sides compare.
 //! [`service_limits`] defines what the proxy ignores and the API server warns about.
+//! [`duration`] parses Go's durations, wherever the API, a flag or a configuration file has one.
 //! [`methods`] defines the HTTP methods of subresources, for the API server and the kubelet.
 //!
 //! Every function is pure; the current time is passed in.
@@ -25,6 +26,7 @@
 //! assert_eq!(QosClass::of(&spec), QosClass::Burstable);
 //! ```
 
+pub mod duration;
 pub mod json;
 pub mod list;
 pub mod methods;

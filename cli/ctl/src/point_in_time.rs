@@ -4,7 +4,8 @@ use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use jiff::{SignedDuration, Timestamp};
+use apimachinery::duration;
+use jiff::Timestamp;
 
 /// A point in the store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +32,7 @@ impl PointInTime {
         if let Ok(time) = text.parse() {
             return Ok(time);
         }
-        let ago = text.parse::<SignedDuration>().ok().filter(|ago| !ago.is_negative());
+        let ago = duration::parse(text).ok();
         match ago.and_then(|ago| now.checked_sub(ago).ok()) {
             Some(time) => Ok(time),
             None => bail!(
@@ -56,7 +57,7 @@ impl Display for PointInTime {
 pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     match text.parse() {
         Ok(seconds) => Ok(Duration::from_secs(seconds)),
-        Err(_) => Ok(Duration::try_from(text.parse::<SignedDuration>()?)?),
+        Err(_) => Ok(duration::parse(text)?),
     }
 }
 

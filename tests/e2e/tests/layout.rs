@@ -29,7 +29,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("resources", &[]),
     ("endpoints", &[]),
     ("apimachinery", &["resources"]),
-    ("cron", &[]),
+    ("cron", &["resources"]),
     ("cel", &["resources", "apimachinery"]),
     ("kinds", &["resources", "apimachinery", "cel", "cron"]),
     ("auth", &["apimachinery"]),
@@ -40,7 +40,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["store-api", "resources", "apimachinery", "kinds", "auth", "admission", "registry", "cel"],
     ),
     // Reaches its webhooks through kubeconfig files, like any client.
-    ("identity", &["auth", "cel", "client"]),
+    ("identity", &["resources", "auth", "cel", "client"]),
     ("client", &["resources"]),
     ("network", &[]),
     ("scheduler", &["client"]),

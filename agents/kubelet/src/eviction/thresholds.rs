@@ -165,7 +165,7 @@ fn soft(thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> 
         let invalid = || format!("invalid eviction grace period {part:?}");
         let (name, text) = part.split_once('=').ok_or_else(invalid)?;
         let signal = Signal::named(name.trim()).ok_or_else(invalid)?;
-        let period = duration(text).filter(|period| !period.is_zero()).ok_or_else(invalid)?;
+        let period = client::duration::parse(text.trim()).ok().filter(|period| !period.is_zero()).ok_or_else(invalid)?;
         soft.iter_mut().filter(|one| one.signal == signal).for_each(|one| one.grace_period = period);
     }
     match soft.iter().find(|threshold| threshold.is_hard()) {
@@ -175,24 +175,6 @@ fn soft(thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> 
         )),
         None => Ok(soft),
     }
-}
-
-/// Parses a Go-style duration such as `90s`, `1m30s` or `2h`.
-fn duration(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    let mut seconds: u64 = 0;
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let unit = match tail.chars().next()? {
-            's' => 1,
-            'm' => 60,
-            'h' => 3600,
-            _ => return None,
-        };
-        seconds = seconds.checked_add(number.parse::<u64>().ok()?.checked_mul(unit)?)?;
-        rest = &tail[1..];
-    }
-    (!text.trim().is_empty()).then(|| Duration::from_secs(seconds))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
+use resources::duration;
 
 use crate::meter::{Meter, Outcome, failure};
 use crate::value::Val;
@@ -11,13 +12,12 @@ const HOUR: i64 = 3600 * SECOND;
 /// The work of loading a time zone.
 const ZONE_WORK: usize = 8192;
 
-/// Parses a Go duration, such as `1h30m`, into nanoseconds.
-pub(crate) fn parse_duration(text: &str) -> Option<i64> {
-    sum_of_units(text, go_unit)
+/// Parses the OpenAPI format `duration`, which besides Go's units has days, weeks and units in words.
+pub(crate) fn parse_schema_duration(text: &str) -> Option<i64> {
+    duration::parse_with_units(&text.replace(' ', "").to_lowercase(), schema_unit).ok()
 }
 
-/// Parses the OpenAPI format `duration`, which also has days, weeks and units in words.
-pub(crate) fn parse_schema_duration(text: &str) -> Option<i64> {
+fn schema_unit(unit: &str) -> Option<u64> {
     let words = [
         ("nano", 1),
         ("micro", 1000),
@@ -29,48 +29,8 @@ pub(crate) fn parse_schema_duration(text: &str) -> Option<i64> {
         ("d", 24 * HOUR),
         ("w", 168 * HOUR),
     ];
-    sum_of_units(&text.replace(' ', "").to_lowercase(), |unit| {
-        go_unit(unit)
-            .or_else(|| words.iter().find(|(word, _)| unit.starts_with(word)).map(|(_, nanos)| *nanos))
-    })
-}
-
-fn go_unit(unit: &str) -> Option<i64> {
-    Some(match unit {
-        "ns" => 1,
-        "us" | "\u{b5}s" | "\u{3bc}s" => 1000,
-        "ms" => 1_000_000,
-        "s" => SECOND,
-        "m" => 60 * SECOND,
-        "h" => HOUR,
-        _ => return None,
-    })
-}
-
-fn sum_of_units(text: &str, unit_nanos: impl Fn(&str) -> Option<i64>) -> Option<i64> {
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
-    let numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let mut total = 0i64;
-    if rest == "0" {
-        return Some(0);
-    }
-    loop {
-        let (number, after) = rest.split_at(rest.find(|c| !numeric(c))?);
-        let (unit, after) = after.split_at(after.find(numeric).unwrap_or(after.len()));
-        let unit = unit_nanos(unit).filter(|_| number.contains(|c: char| c.is_ascii_digit()))?;
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let fraction = (format!("0.{fraction}0").parse::<f64>().ok()? * unit as f64).round() as i64;
-        total = format!("0{whole}")
-            .parse::<i64>()
-            .ok()?
-            .checked_mul(unit)?
-            .checked_add(fraction)?
-            .checked_add(total)?;
-        if after.is_empty() {
-            return Some(if text.starts_with('-') { -total } else { total });
-        }
-        rest = after;
-    }
+    let word = words.iter().find(|(word, _)| unit.starts_with(word));
+    duration::unit_nanos(unit).or(word.map(|(_, nanos)| nanos.unsigned_abs()))
 }
 
 /// Parses an RFC 3339 timestamp.
@@ -101,7 +61,7 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
         |to: &str| failure(format!("type conversion error from 'string' to 'google.protobuf.{to}'"));
     Ok(match (name, args) {
         ("duration", [Val::String(text)]) => {
-            Some(Val::Duration(parse_duration(text).ok_or_else(|| unparsable("Duration"))?))
+            Some(Val::Duration(duration::parse_nanos(text).map_err(|_| unparsable("Duration"))?))
         }
         ("timestamp", [Val::String(text)]) => {
             Some(Val::Timestamp(parse_timestamp(text).ok_or_else(|| unparsable("Timestamp"))?))
