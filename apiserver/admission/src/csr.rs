@@ -3,8 +3,8 @@
 use apimachinery::ApiError;
 use apimachinery::status::quote;
 use auth::{Attributes, ResourceTarget, Target};
+use resources::json::text;
 
-use crate::json::text;
 use crate::plugin::Authorize;
 use crate::request::AdmissionRequest;
 

@@ -1,20 +1,10 @@
-//! Lenient accessors for JSON objects.
+//! Accessors for JSON objects that only admission plugins need.
 
 use apimachinery::object;
 use serde_json::Value;
 
 /// The annotation that marks a mirror pod.
 pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
-
-/// Returns the items of an array, or an empty slice for any other value.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-/// Returns the content of a string, or `""` for any other value.
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
 
 /// Returns the array under `key`, creating it if necessary.
 pub(crate) fn array_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut Vec<Value> {

@@ -147,6 +147,17 @@ async fn pod_gets_service_account_token_tolerations_and_priority() {
 }
 
 #[tokio::test]
+async fn plugins_add_no_nulls_for_policies_and_webhooks_to_see() {
+    let limits = json!({"limits": [{"type": "Container", "default": {"cpu": "1"}}]});
+    let view =
+        cluster().with("limitranges", json!({"metadata": {"namespace": "dev", "name": "l"}, "spec": limits}));
+    let request = request(Operation::Create, "", "pods", pod("web", json!({"containers": [{"name": "a"}]})));
+    let admitted = run(request, &view).await.expect("admitted");
+    assert_eq!(admitted["spec"]["containers"][0]["resources"]["limits"]["cpu"], "1");
+    assert!(!admitted.to_string().contains("null"), "{admitted}");
+}
+
+#[tokio::test]
 async fn service_account_disables_automount_and_supplies_pull_secrets() {
     let spec = json!({"serviceAccountName": "quiet", "containers": [{"name": "a"}]});
     let quiet =

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use apimachinery::json::text;
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -247,8 +248,4 @@ fn validate_subject(kind: &str, review: &Value) -> Result<UserInfo, ApiError> {
     }
     validate_target(kind, spec, errors)?;
     Ok(user)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

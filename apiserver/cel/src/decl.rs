@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use resources::json::strings;
 use serde_json::Value;
 
 use crate::MAX_REQUEST_BYTES;
@@ -210,10 +211,6 @@ impl Decl {
             [("metadata", metadata), ("spec", object(&[], [("finalizers", list())])), ("status", status)],
         )
     }
-}
-
-fn strings(list: &Value) -> impl Iterator<Item = &str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// Declares an object with the given string properties and other properties.

@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use resources::duration::{self, DurationError};
 use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, Zoned};
+use resources::duration::{self, DurationError};
 
 /// The search horizon in years, which bounds the search for impossible dates such as February 31.
 const YEARS_MAX: i16 = 5;

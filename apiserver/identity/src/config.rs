@@ -1,8 +1,8 @@
 //! What the `apiserver.config.k8s.io` configuration files have in common.
 
 use jiff::SignedDuration;
-use serde::{Deserialize, Deserializer};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 /// An invalid configuration, with the path of the field at fault.

@@ -1,7 +1,9 @@
-//! Accessors for JSON objects that have already been checked against their schema.
+//! Accessors for JSON objects that have already been checked against their schema. They add paths to the readers of
+//! [`resources::json`].
 
 use std::collections::BTreeMap;
 
+use resources::json;
 use serde_json::{Map, Value};
 
 /// The fields of a JSON object.
@@ -16,7 +18,7 @@ pub(crate) fn at<'a>(value: &'a Value, path: &[&str]) -> &'a Value {
 
 /// Returns the string at a path, or the empty string.
 pub(crate) fn text<'a>(value: &'a Value, path: &[&str]) -> &'a str {
-    at(value, path).as_str().unwrap_or_default()
+    json::text(at(value, path))
 }
 
 /// Returns the integer at a path.
@@ -31,12 +33,12 @@ pub(crate) fn is_true(value: &Value, path: &[&str]) -> bool {
 
 /// Returns the list at a path, or an empty slice.
 pub(crate) fn list<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
-    at(value, path).as_array().map_or(&[], Vec::as_slice)
+    json::items(at(value, path))
 }
 
 /// Returns the entries of the object at a path, sorted by key.
 pub(crate) fn entries<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = (&'a str, &'a Value)> {
-    at(value, path).as_object().into_iter().flatten().map(|(key, value)| (key.as_str(), value))
+    json::fields(at(value, path)).map(|(key, value)| (key.as_str(), value))
 }
 
 /// Returns whether a value is a Go zero value: null, empty, `false` or 0.

@@ -1,4 +1,7 @@
-//! The views of [`crate::view`] over JSON objects, as the API server holds them.
+//! Lenient readers of JSON values, and the views of [`crate::view`] over JSON objects.
+//!
+//! Indexing a `&Value` yields null for a missing field, and the readers take null as empty. Indexing a `&mut Value`
+//! instead inserts that null, which a policy's `has()` or a webhook then sees: use [`items_mut`] or `get_mut`.
 
 use serde_json::Value;
 
@@ -7,10 +10,37 @@ use crate::quantity::Quantity;
 use crate::quota::scope::Scope;
 use crate::view::{ClaimView, ContainerView, PodSpecView, RequirementsView, Section, ServiceView};
 
+/// Returns the content of a string, or `""` for any other value.
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Returns the items of an array, or none for any other value.
+pub fn items(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+/// Returns the items of an array that are strings.
+pub fn strings(value: &Value) -> impl Iterator<Item = &str> {
+    items(value).iter().filter_map(Value::as_str)
+}
+
+/// Returns the fields of an object, or none for any other value.
+pub fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+/// Returns the items of the array at a path of field names, or none. Nothing is inserted along the path.
+pub fn items_mut<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut [Value] {
+    match path.iter().try_fold(value, |value, name| value.get_mut(name)) {
+        Some(Value::Array(items)) => items,
+        _ => &mut [],
+    }
+}
+
 /// Parses a JSON map of quantities, skipping malformed entries.
 pub fn resource_list(map: &Value) -> ResourceList {
-    let entries = map.as_object().into_iter().flatten();
-    entries.filter_map(|(name, amount)| Some((name.clone(), Quantity::from_value(amount)?))).collect()
+    fields(map).filter_map(|(name, amount)| Some((name.clone(), Quantity::from_value(amount)?))).collect()
 }
 
 /// A `ResourceRequirements` as JSON.
@@ -127,12 +157,4 @@ pub fn scopes(quota: &Value) -> Vec<Scope<'_>> {
         values: items(&scope["values"]).iter().map(text).collect(),
     });
     named.chain(selected).collect()
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+pub(crate) use apimachinery::json::{fields, items, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -46,21 +47,6 @@ pub(crate) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(present).finish();
     let separator = if path.contains('?') { '&' } else { '?' };
     if query.is_empty() { path.to_owned() } else { format!("{path}{separator}{query}") }
-}
-
-/// Returns a string, or an empty one for any other value.
-pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-/// Returns the items of a list, or none for any other value.
-pub(crate) fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-/// Returns the fields of an object, or none for any other value.
-pub(crate) fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    value.as_object().into_iter().flatten()
 }
 
 /// Removes the field at a JSON pointer, if it exists.

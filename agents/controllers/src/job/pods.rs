@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::json::items_mut;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use component_base::Backoff;
@@ -251,7 +252,7 @@ fn create(sync: &JobSync<'_>, index: Option<i32>) -> Action {
         pod["metadata"]["annotations"][COMPLETION_INDEX] = json!(index.to_string());
         pod["spec"]["hostname"] = json!(format!("{name}-{index}"));
         for list in ["initContainers", "containers"] {
-            pod["spec"][list].as_array_mut().into_iter().flatten().for_each(add_variable);
+            items_mut(&mut pod, &["spec", list]).iter_mut().for_each(add_variable);
         }
         annotate_index_failures(sync, index, &mut pod);
     }

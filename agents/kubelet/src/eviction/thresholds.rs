@@ -165,7 +165,10 @@ fn soft(thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> 
         let invalid = || format!("invalid eviction grace period {part:?}");
         let (name, text) = part.split_once('=').ok_or_else(invalid)?;
         let signal = Signal::named(name.trim()).ok_or_else(invalid)?;
-        let period = client::duration::parse(text.trim()).ok().filter(|period| !period.is_zero()).ok_or_else(invalid)?;
+        let period = client::duration::parse(text.trim())
+            .ok()
+            .filter(|period| !period.is_zero())
+            .ok_or_else(invalid)?;
         soft.iter_mut().filter(|one| one.signal == signal).for_each(|one| one.grace_period = period);
     }
     match soft.iter().find(|threshold| threshold.is_hard()) {

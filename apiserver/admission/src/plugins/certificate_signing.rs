@@ -2,9 +2,9 @@
 //! through `status`. The upstream counterpart is `plugin/pkg/admission/certificates/signing`.
 
 use apimachinery::ApiError;
+use resources::json::{items, text};
 
 use crate::csr;
-use crate::json::{items, text};
 use crate::plugin::{Authorize, Plugin};
 use crate::request::{AdmissionRequest, Operation};
 

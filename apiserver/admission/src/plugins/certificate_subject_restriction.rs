@@ -4,10 +4,10 @@
 use apimachinery::ApiError;
 use async_trait::async_trait;
 use auth::MASTERS;
+use resources::json::text;
 
 use crate::csr;
 use crate::diagnostics::Diagnostics;
-use crate::json::text;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;

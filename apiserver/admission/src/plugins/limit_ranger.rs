@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use apimachinery::quantity::Quantity;
 use apimachinery::{ApiError, object};
 use async_trait::async_trait;
-use resources::json::{JsonPodSpec, resource_list};
+use resources::json::{JsonPodSpec, items, items_mut, resource_list, text};
 use resources::pod::containers_total;
 use resources::view::{PodSpecView, RequirementsView};
 use resources::{ResourceList, Section};
 use serde_json::{Value, json};
 
 use crate::diagnostics::Diagnostics;
-use crate::json::{items, text};
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
@@ -44,7 +43,7 @@ impl Plugin for LimitRanger {
                 items(&range["spec"]["limits"]).iter().filter(|limit| limit["type"] == "Container").collect();
             for (list, container_kind) in [("containers", "container"), ("initContainers", "init container")]
             {
-                for container in pod["spec"][list].as_array_mut().into_iter().flatten() {
+                for container in items_mut(pod, &["spec", list]) {
                     for (kind, field, noun) in
                         [("requests", "defaultRequest", "request"), ("limits", "default", "limit")]
                     {

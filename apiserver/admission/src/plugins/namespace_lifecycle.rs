@@ -5,8 +5,8 @@
 use apimachinery::status::{StatusCause, StatusDetails};
 use apimachinery::{ApiError, GroupResource, object};
 use async_trait::async_trait;
+use resources::json::text;
 
-use crate::json::text;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;

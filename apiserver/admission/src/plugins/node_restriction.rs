@@ -9,11 +9,12 @@ use apimachinery::status::quote;
 use apimachinery::{ApiError, GroupResource, object};
 use async_trait::async_trait;
 use auth::{Attributes, ResourceTarget, Target};
+use resources::json::{items, text};
 use serde_json::Value;
 
 use crate::csr;
 use crate::diagnostics::Diagnostics;
-use crate::json::{MIRROR, is_mirror, items, text};
+use crate::json::{MIRROR, is_mirror};
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;

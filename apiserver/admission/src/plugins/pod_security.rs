@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 
 use apimachinery::{ApiError, GroupKind, object};
 use async_trait::async_trait;
+use resources::json::{items, text};
 use serde_json::Value;
 
 use crate::diagnostics::Diagnostics;
-use crate::json::{items, text};
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;

@@ -2,8 +2,8 @@
 
 use apimachinery::{ApiError, object};
 use async_trait::async_trait;
+use resources::json::text;
 
-use crate::json::text;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;

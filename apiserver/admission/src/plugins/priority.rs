@@ -3,10 +3,10 @@
 
 use apimachinery::{ApiError, object};
 use async_trait::async_trait;
+use resources::json::text;
 use serde_json::{Value, json};
 
 use crate::diagnostics::Diagnostics;
-use crate::json::text;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;

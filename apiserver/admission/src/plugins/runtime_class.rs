@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use apimachinery::ApiError;
 use async_trait::async_trait;
+use resources::json::{items, text};
 use serde_json::{Value, json};
 
 use crate::diagnostics::Diagnostics;
-use crate::json::{array_mut, items, text};
+use crate::json::array_mut;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;

@@ -4,10 +4,11 @@
 
 use apimachinery::{ApiError, GroupResource, names};
 use async_trait::async_trait;
+use resources::json::{items, items_mut, text};
 use serde_json::{Value, json};
 
 use crate::diagnostics::Diagnostics;
-use crate::json::{array_mut, is_mirror, items, text};
+use crate::json::{array_mut, is_mirror};
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
@@ -119,7 +120,7 @@ fn mount_token(pod: &mut Value, new_volume: &str) {
     let volume = existing.clone().unwrap_or_else(|| new_volume.to_owned());
     let mut mounted = false;
     for kind in ["initContainers", "containers"] {
-        for container in spec[kind].as_array_mut().into_iter().flatten() {
+        for container in items_mut(spec, &[kind]) {
             // An existing mount at this path takes precedence.
             if items(&container["volumeMounts"]).iter().any(|mount| mount["mountPath"] == MOUNT_PATH) {
                 continue;

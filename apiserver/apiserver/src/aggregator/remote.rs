@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::json::{items, text};
 use apimachinery::{ApiError, GroupVersion, StatusReason};
 use auth::UserInfo;
 use axum::body::Body;
@@ -183,13 +184,11 @@ impl Documents {
         openapi_index: &Value,
         openapi_v2: Option<Bytes>,
     ) -> Documents {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let texts =
-            |list: &Value| -> Vec<String> { list.as_array().into_iter().flatten().map(text).collect() };
+        let texts = |list: &Value| -> Value { items(list).iter().map(text).collect() };
         let mut resources: BTreeMap<String, Value> = BTreeMap::new();
-        for entry in list["resources"].as_array().into_iter().flatten() {
+        for entry in items(&list["resources"]) {
             let name = text(&entry["name"]);
-            let (name, subresource) = name.split_once('/').unwrap_or((&name, ""));
+            let (name, subresource) = name.split_once('/').unwrap_or((name, ""));
             let kind = json!({
                 "group": entry["group"].as_str().unwrap_or(&version.group),
                 "version": entry["version"].as_str().unwrap_or(&version.version),
@@ -206,7 +205,7 @@ impl Documents {
                 for field in
                     ["verbs", "shortNames", "categories"].into_iter().filter(|field| entry[field].is_array())
                 {
-                    resource[field] = json!(texts(&entry[field]));
+                    resource[field] = texts(&entry[field]);
                 }
             } else {
                 let entry = json!({"subresource": subresource, "responseKind": kind, "verbs": texts(&entry["verbs"])});

@@ -4,17 +4,13 @@
 use std::sync::Arc;
 
 use admission::{AdmissionRequest, Operation, View};
+use apimachinery::json::{items, strings};
 use apimachinery::selector::LabelSelector;
 use apimachinery::{ApiError, GroupResource, GroupVersionKind, GroupVersionResource, decode, object};
 use kinds::Kind;
 use serde_json::{Value, json};
 
 use super::context::AdmissionContext;
-
-/// Returns the items of a JSON list, or none for any other value.
-pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
 
 /// Returns the name of an operation in rules and reviews.
 pub(crate) fn operation_name(operation: Operation) -> &'static str {
@@ -45,8 +41,8 @@ impl Matcher {
             selector => LabelSelector::from_value(selector).map_err(|error| error.to_string()),
         };
         Matcher {
-            rules: rules.map(|rules| items(rules).cloned().collect()),
-            excluded: items(&source["excludeResourceRules"]).cloned().collect(),
+            rules: rules.map(|rules| items(rules).to_vec()),
+            excluded: items(&source["excludeResourceRules"]).to_vec(),
             is_equivalent: source["matchPolicy"] != "Exact",
             namespaces: selector("namespaceSelector"),
             objects: selector("objectSelector"),
@@ -129,7 +125,7 @@ impl Matcher {
 }
 
 fn rule_matches(rule: &Value, request: &AdmissionRequest, gvr: &GroupVersionResource) -> bool {
-    let lists = |field: &str, wanted: &str| items(&rule[field]).any(|item| item == "*" || item == wanted);
+    let lists = |field: &str, wanted: &str| strings(&rule[field]).any(|item| item == "*" || item == wanted);
     let is_resource = |pattern: &str| {
         let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
         (resource == "*" || resource == gvr.resource)
@@ -141,8 +137,8 @@ fn rule_matches(rule: &Value, request: &AdmissionRequest, gvr: &GroupVersionReso
         && lists("operations", operation_name(request.operation))
         && lists("apiGroups", &gvr.group)
         && lists("apiVersions", &gvr.version)
-        && items(&rule["resources"]).filter_map(Value::as_str).any(is_resource)
-        && (names[0].is_null() || items(names).any(|name| *name == request.name))
+        && strings(&rule["resources"]).any(is_resource)
+        && (names[0].is_null() || items(names).iter().any(|name| *name == request.name))
 }
 
 /// The version of a resource in which a request matched.

@@ -1,6 +1,7 @@
 //! Verification of AdmissionReview responses. The upstream counterparts are `plugin/webhook/request` and
 //! `plugin/webhook/errors`.
 
+use apimachinery::json::text;
 use apimachinery::status::{StatusCause, StatusDetails};
 use apimachinery::{ApiError, StatusReason, decode};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -16,8 +17,7 @@ pub(super) fn verify(body: &[u8], version: &str, uid: &str, is_mutating: bool) -
     let invalid = |reason: &str| format!("received invalid webhook response: {reason}");
     let response = review.get_mut("response").map(Value::take).filter(Value::is_object);
     let mut response = response.ok_or_else(|| invalid("webhook response was absent"))?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let patch = text(&response["patch"]);
+    let patch = text(&response["patch"]).to_owned();
     if version == V1 {
         if response["uid"] != uid {
             return Err(invalid(&format!("expected response.uid={uid:?}, got {:?}", text(&response["uid"]))));
@@ -73,7 +73,6 @@ const REASONS: [StatusReason; 12] = [
 
 /// Returns the error for a request that `webhook` denied with `status`.
 pub(super) fn denial(webhook: &str, status: &Value) -> ApiError {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let code = status["code"].as_u64().and_then(|code| u16::try_from(code).ok());
     let code = code.filter(|code| (400..600).contains(code)).unwrap_or(400);
     let reason = REASONS.into_iter().find(|reason| status["reason"] == reason.as_str());
@@ -85,15 +84,15 @@ pub(super) fn denial(webhook: &str, status: &Value) -> ApiError {
     let error = ApiError::new(code, reason.unwrap_or(StatusReason::Unknown), message);
     let Some(details) = status.get("details").filter(|details| details.is_object()) else { return error };
     let cause = |cause: &Value| StatusCause {
-        reason: text(&cause["reason"]),
-        message: text(&cause["message"]),
-        field: text(&cause["field"]),
+        reason: text(&cause["reason"]).to_owned(),
+        message: text(&cause["message"]).to_owned(),
+        field: text(&cause["field"]).to_owned(),
     };
     error.with_details(StatusDetails {
-        name: text(&details["name"]),
-        group: text(&details["group"]),
-        kind: text(&details["kind"]),
-        uid: text(&details["uid"]),
+        name: text(&details["name"]).to_owned(),
+        group: text(&details["group"]).to_owned(),
+        kind: text(&details["kind"]).to_owned(),
+        uid: text(&details["uid"]).to_owned(),
         causes: details["causes"].as_array().into_iter().flatten().map(cause).collect(),
         retry_after_seconds: details["retryAfterSeconds"].as_u64().unwrap_or(0).try_into().unwrap_or(0),
     })

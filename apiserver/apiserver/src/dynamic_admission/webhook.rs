@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admission::AdmissionRequest;
+use apimachinery::json::{items, strings};
 use apimachinery::patch::json_patch;
 use apimachinery::{ApiError, names, object};
 use async_trait::async_trait;
@@ -17,7 +18,7 @@ use super::activation::Activation;
 use super::configuration::ConfigurationCache;
 use super::context::{AdmissionContext, DynamicPlugin};
 use super::cost_limit::CostLimiter;
-use super::matching::{Match, Matcher, items};
+use super::matching::{Match, Matcher};
 use super::reinvocation::Reinvocation;
 use super::{GROUP, match_conditions, review};
 use crate::metrics::admission::WebhookCall;
@@ -59,7 +60,7 @@ impl Webhooks {
 
 fn compile(configuration: &Value) -> Vec<Webhook> {
     let compile = |(index, webhook): (usize, &Value)| {
-        let mut versions = items(&webhook["admissionReviewVersions"]).filter_map(Value::as_str);
+        let mut versions = strings(&webhook["admissionReviewVersions"]);
         let version = versions.find(|version| matches!(*version, "v1" | "v1beta1")).unwrap_or("v1");
         Webhook {
             id: format!("webhook/{}/{index}", object::name(configuration)),
@@ -74,7 +75,7 @@ fn compile(configuration: &Value) -> Vec<Webhook> {
             is_reinvocable: webhook["reinvocationPolicy"] == "IfNeeded",
         }
     };
-    items(&configuration["webhooks"]).enumerate().map(compile).collect()
+    items(&configuration["webhooks"]).iter().enumerate().map(compile).collect()
 }
 
 #[async_trait]
@@ -225,7 +226,7 @@ impl Webhook {
                 context.annotate(name, value.to_owned());
             }
         }
-        items(&response["warnings"]).filter_map(Value::as_str).for_each(|warning| context.call.warn(warning));
+        strings(&response["warnings"]).for_each(|warning| context.call.warn(warning));
         if response["allowed"] != true {
             return Err(review::denial(&self.name, &response["status"]));
         }

@@ -14,8 +14,9 @@ pub(super) fn request_timeout(query: &Query) -> Result<Duration, ApiError> {
     let Some(text) = query.get("timeout").filter(|text| !text.is_empty()) else {
         return Ok(REQUEST_TIMEOUT);
     };
-    let nanos = duration::parse_nanos(text)
-        .map_err(|error| ApiError::bad_request(format!("invalid timeout specified in the request URL - {error}")))?;
+    let nanos = duration::parse_nanos(text).map_err(|error| {
+        ApiError::bad_request(format!("invalid timeout specified in the request URL - {error}"))
+    })?;
     match u64::try_from(nanos) {
         Ok(0) | Err(_) => Ok(REQUEST_TIMEOUT),
         Ok(nanos) => Ok(Duration::from_nanos(nanos).min(REQUEST_TIMEOUT)),

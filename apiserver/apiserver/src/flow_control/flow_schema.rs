@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::json::{strings, text};
 use apimachinery::object;
 use auth::UserInfo;
 use serde_json::Value;
@@ -53,10 +54,6 @@ struct PathRule {
     paths: Vec<String>,
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
 fn each<T>(list: &Value, parse: impl Fn(&Value) -> T) -> Vec<T> {
     list.as_array().into_iter().flatten().map(parse).collect()
 }
@@ -101,23 +98,23 @@ impl Rule {
     fn new(rule: &Value) -> Rule {
         Rule {
             subjects: each(&rule["subjects"], |subject| match subject["kind"].as_str() {
-                Some("User") => Subject::User(text(&subject["user"]["name"])),
-                Some("Group") => Subject::Group(text(&subject["group"]["name"])),
+                Some("User") => Subject::User(text(&subject["user"]["name"]).to_owned()),
+                Some("Group") => Subject::Group(text(&subject["group"]["name"]).to_owned()),
                 _ => Subject::ServiceAccount {
-                    namespace: text(&subject["serviceAccount"]["namespace"]),
-                    name: text(&subject["serviceAccount"]["name"]),
+                    namespace: text(&subject["serviceAccount"]["namespace"]).to_owned(),
+                    name: text(&subject["serviceAccount"]["name"]).to_owned(),
                 },
             }),
             resources: each(&rule["resourceRules"], |rule| ResourceRule {
-                verbs: each(&rule["verbs"], text),
-                groups: each(&rule["apiGroups"], text),
-                resources: each(&rule["resources"], text),
-                namespaces: each(&rule["namespaces"], text),
+                verbs: strings(&rule["verbs"]).map(str::to_owned).collect(),
+                groups: strings(&rule["apiGroups"]).map(str::to_owned).collect(),
+                resources: strings(&rule["resources"]).map(str::to_owned).collect(),
+                namespaces: strings(&rule["namespaces"]).map(str::to_owned).collect(),
                 cluster_scope: rule["clusterScope"] == true,
             }),
             paths: each(&rule["nonResourceRules"], |rule| PathRule {
-                verbs: each(&rule["verbs"], text),
-                paths: each(&rule["nonResourceURLs"], text),
+                verbs: strings(&rule["verbs"]).map(str::to_owned).collect(),
+                paths: strings(&rule["nonResourceURLs"]).map(str::to_owned).collect(),
             }),
         }
     }

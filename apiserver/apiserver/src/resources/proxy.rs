@@ -6,6 +6,7 @@ mod links;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use apimachinery::json::items;
 use apimachinery::{ApiError, object};
 use axum::body::Body;
 use http::header::{LOCATION, UPGRADE};
@@ -158,13 +159,13 @@ fn port_name<'a>(service: &'a Value, destination: &'a str) -> Result<&'a str, Ap
 
 /// Returns the ready addresses in `endpoints` that expose the named port, and their nodes.
 fn addresses<'a>(endpoints: &'a Value, port_name: &str) -> Vec<(&'a str, u16, Option<&'a str>)> {
-    let list = |value: &'a Value| value.as_array().map(Vec::as_slice).unwrap_or_default();
     let mut found = Vec::new();
-    for subset in list(&endpoints["subsets"]) {
-        let named =
-            list(&subset["ports"]).iter().find(|port| port["name"].as_str().unwrap_or_default() == port_name);
+    for subset in items(&endpoints["subsets"]) {
+        let named = items(&subset["ports"])
+            .iter()
+            .find(|port| port["name"].as_str().unwrap_or_default() == port_name);
         let number = named.and_then(|port| port["port"].as_u64()).and_then(|port| u16::try_from(port).ok());
-        let ready = list(&subset["addresses"]).iter();
+        let ready = items(&subset["addresses"]).iter();
         found
             .extend(ready.filter_map(|address| {
                 Some((address["ip"].as_str()?, number?, address["nodeName"].as_str()))

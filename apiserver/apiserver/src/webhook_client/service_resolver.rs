@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use apimachinery::ApiError;
+use apimachinery::json::items;
 use apimachinery::selector::LabelSelector;
 use registry::{ListOptions, ReadAt, Registry};
 use serde_json::{Map, Value};
@@ -62,7 +63,8 @@ impl ServiceReference {
             let name = service["spec"]["externalName"].as_str().unwrap_or_default();
             return Ok(Destination { address: format!("{name}:{}", self.port), node: None });
         }
-        let port = items(&service["spec"]["ports"]).find(|port| port["port"] == self.port && is_tcp(port));
+        let port =
+            items(&service["spec"]["ports"]).iter().find(|port| port["port"] == self.port && is_tcp(port));
         let port_name = name_of(port.ok_or_else(|| Unresolved::Port(self.port, self.name.clone()))?);
 
         let label = Map::from_iter([("kubernetes.io/service-name".to_owned(), self.name.as_str().into())]);
@@ -83,10 +85,6 @@ impl ServiceReference {
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
 fn name_of(port: &Value) -> &str {
     port["name"].as_str().unwrap_or_default()
 }
@@ -96,11 +94,12 @@ fn is_tcp(port: &Value) -> bool {
 }
 
 fn ready_addresses(slice: &Value, port_name: &str) -> Vec<Destination> {
-    let port = items(&slice["ports"]).find(|port| name_of(port) == port_name);
+    let port = items(&slice["ports"]).iter().find(|port| name_of(port) == port_name);
     let Some(port) = port.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else {
         return Vec::new();
     };
     items(&slice["endpoints"])
+        .iter()
         .filter(|endpoint| endpoint["conditions"]["ready"] != false)
         .filter_map(|endpoint| {
             let ip = endpoint["addresses"][0].as_str()?.parse().ok().filter(|ip| is_routable(*ip))?;

@@ -1,5 +1,6 @@
 //! The TokenRequest API (`serviceaccounts/token`).
 
+use apimachinery::json::{strings, text};
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupResource, Path};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
@@ -29,7 +30,7 @@ impl TokenSigner {
         let account = reference(service_account);
         check_names(request, namespace, &account.name)?;
         let seconds = validate_seconds(&request["spec"])?;
-        let mut audiences: Vec<String> = strings(&request["spec"]["audiences"]);
+        let mut audiences: Vec<String> = strings(&request["spec"]["audiences"]).map(str::to_owned).collect();
         if audiences.is_empty() {
             audiences = self.audiences().to_vec();
         }
@@ -179,13 +180,4 @@ async fn find(
 fn reference(object: &Value) -> ObjectRef {
     let metadata = &object["metadata"];
     ObjectRef { name: text(&metadata["name"]).to_owned(), uid: text(&metadata["uid"]).to_owned() }
-}
-
-fn strings(value: &Value) -> Vec<String> {
-    let items = value.as_array().map(Vec::as_slice).unwrap_or_default();
-    items.iter().filter_map(|v| v.as_str().map(str::to_owned)).collect()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use apimachinery::json::{items, text};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -64,18 +65,18 @@ impl Default for NodeGraph {
 impl NodeGraph {
     /// Adds or updates a Pod, PersistentVolume or VolumeAttachment. Other resources are ignored.
     pub fn upsert(&mut self, group: &str, resource: &str, object: &Value) {
-        let name = text(&object["metadata"]["name"]);
+        let name = text(&object["metadata"]["name"]).to_owned();
         match (group, resource) {
-            ("", "pods") => self.upsert_pod(&text(&object["metadata"]["namespace"]), &name, object),
+            ("", "pods") => self.upsert_pod(text(&object["metadata"]["namespace"]), &name, object),
             ("", "persistentvolumes") => {
                 let claim = &object["spec"]["claimRef"];
-                let claim = (text(&claim["namespace"]), text(&claim["name"]));
+                let claim = (text(&claim["namespace"]).to_owned(), text(&claim["name"]).to_owned());
                 let mut secrets = Vec::new();
                 collect_secret_refs(&object["spec"], &claim.0, &mut secrets);
                 self.volumes.insert(name, Volume { claim, secrets });
             }
             ("storage.k8s.io", "volumeattachments") => {
-                self.attachments.insert(name, text(&object["spec"]["nodeName"]));
+                self.attachments.insert(name, text(&object["spec"]["nodeName"]).to_owned());
             }
             _ => {}
         }
@@ -274,7 +275,7 @@ impl NodeGraph {
 
     fn upsert_pod(&mut self, namespace: &str, name: &str, object: &Value) {
         self.remove_pod(namespace, name);
-        let node = text(&object["spec"]["nodeName"]);
+        let node = text(&object["spec"]["nodeName"]).to_owned();
         if node.is_empty() {
             return;
         }
@@ -397,14 +398,14 @@ fn references(namespace: &str, pod: &Value) -> HashSet<(Kind, String, String)> {
         }
     };
     add(Kind::ServiceAccount, &spec["serviceAccountName"]);
-    for secret in list(&spec["imagePullSecrets"]) {
+    for secret in items(&spec["imagePullSecrets"]) {
         add(Kind::Secret, &secret["name"]);
     }
-    for volume in list(&spec["volumes"]) {
+    for volume in items(&spec["volumes"]) {
         add(Kind::Secret, &volume["secret"]["secretName"]);
         add(Kind::ConfigMap, &volume["configMap"]["name"]);
         add(Kind::Claim, &volume["persistentVolumeClaim"]["claimName"]);
-        for source in list(&volume["projected"]["sources"]) {
+        for source in items(&volume["projected"]["sources"]) {
             add(Kind::Secret, &source["secret"]["name"]);
             add(Kind::ConfigMap, &source["configMap"]["name"]);
         }
@@ -420,21 +421,21 @@ fn references(namespace: &str, pod: &Value) -> HashSet<(Kind, String, String)> {
         add(Kind::Secret, &volume["azureFile"]["secretName"]);
     }
     for field in ["containers", "initContainers", "ephemeralContainers"] {
-        for container in list(&spec[field]) {
-            for from in list(&container["envFrom"]) {
+        for container in items(&spec[field]) {
+            for from in items(&container["envFrom"]) {
                 add(Kind::Secret, &from["secretRef"]["name"]);
                 add(Kind::ConfigMap, &from["configMapRef"]["name"]);
             }
-            for variable in list(&container["env"]) {
+            for variable in items(&container["env"]) {
                 add(Kind::Secret, &variable["valueFrom"]["secretKeyRef"]["name"]);
                 add(Kind::ConfigMap, &variable["valueFrom"]["configMapKeyRef"]["name"]);
             }
         }
     }
-    for claim in list(&spec["resourceClaims"]) {
+    for claim in items(&spec["resourceClaims"]) {
         add(Kind::ResourceClaim, &claim["resourceClaimName"]);
     }
-    for claim in list(&pod["status"]["resourceClaimStatuses"]) {
+    for claim in items(&pod["status"]["resourceClaimStatuses"]) {
         add(Kind::ResourceClaim, &claim["resourceClaimName"]);
     }
     found
@@ -456,12 +457,4 @@ fn collect_secret_refs(spec: &Value, claim_namespace: &str, into: &mut Vec<Key>)
 
 fn deny(reason: &str) -> Result<(), String> {
     Err(reason.to_owned())
-}
-
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
 }

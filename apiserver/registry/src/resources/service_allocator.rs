@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
+use apimachinery::json::items_mut;
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupResource, Path, object, time};
 use bytes::Bytes;
 use ipnet::Ipv4Net;
@@ -368,7 +369,7 @@ impl Allocator<'_> {
             by_port.entry(port["port"].as_i64()).or_insert(node_port);
             allocated[index] = Some(node_port);
         }
-        for (port, number) in spec["ports"].as_array_mut().into_iter().flatten().zip(allocated) {
+        for (port, number) in items_mut(spec, &["ports"]).iter_mut().zip(allocated) {
             if let Some(number) = number {
                 port["nodePort"] = json!(number);
             }

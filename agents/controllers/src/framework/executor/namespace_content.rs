@@ -3,6 +3,7 @@
 //! Every attempt reads discovery afresh, so a kind that was registered a moment ago cannot be missed.
 
 use client::discovery::{ApiResource, discover};
+use client::json::items;
 use client::kube::Client;
 use http::Method;
 use serde_json::{Value, json};
@@ -61,7 +62,7 @@ async fn delete_resource(
         report.deletion_failures.push(name);
         return Ok(());
     };
-    let before = items(&before);
+    let before = items(&before["items"]);
     if before.is_empty() {
         return Ok(());
     }
@@ -90,7 +91,7 @@ async fn delete_resource(
     if failed {
         report.deletion_failures.push(name.clone());
     }
-    let after = items(&after);
+    let after = items(&after["items"]);
     if !after.is_empty() {
         report.remaining.insert(name, after.len());
     }
@@ -101,10 +102,6 @@ async fn delete_resource(
         }
     }
     Ok(())
-}
-
-fn items(list: &Value) -> &[Value] {
-    list["items"].as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 
 use apimachinery::object;
+use resources::json::{items, text};
 use serde_json::Value;
 
 use super::policy::{Level, Standard, Version};
-use crate::json::{items, text};
 
 /// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,12 +3,10 @@
 use apimachinery::{GroupResource, object, time};
 use jiff::Timestamp;
 use resources::ResourceList;
-use resources::json::{self, JsonPodSpec};
+use resources::json::{self, JsonPodSpec, text};
 use resources::quota::usage;
 use resources::view::PodView;
 use serde_json::Value;
-
-use crate::json::text;
 
 /// The rules by which a resource's objects consume quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use admission::{AdmissionRequest, View};
+use apimachinery::json::text;
 use apimachinery::selector::LabelSelector;
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use auth::{Attributes, ResourceTarget, Target};
@@ -12,10 +13,6 @@ use serde_json::Value;
 use super::{MUTATING_POLICIES, VALIDATING_POLICIES};
 use crate::dynamic_admission::GROUP;
 use crate::dynamic_admission::context::AdmissionContext;
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
 
 /// Returns the group and the version of a `paramKind`.
 fn group_version(param_kind: &Value) -> (&str, &str) {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::json::items;
 use apimachinery::schema::{Format, ScalarType, SchemaId};
 use apimachinery::{ApiError, Schema, SchemaNode};
 use cel::Decl;
@@ -15,7 +16,6 @@ use serde_json::{Map, Value, json};
 use super::{VALIDATING_POLICIES, params};
 use crate::dynamic_admission::GROUP;
 use crate::dynamic_admission::configuration::ConfigurationCache;
-use crate::dynamic_admission::matching::items;
 use crate::writer::{Writer, is_leader};
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -65,8 +65,8 @@ fn warnings(catalog: &Catalog, policy: &Value) -> Vec<Value> {
     let params = params::kind(catalog, &policy["spec"]).ok().flatten().map_or_else(Decl::dynamic, declare);
     // A wildcard names no kind.
     let is_named = |kind: &&Arc<Kind>| {
-        items(&policy["spec"]["matchConstraints"]["resourceRules"]).any(|rule| {
-            let lists = |field: &str, name: &str| items(&rule[field]).any(|item| item == name);
+        items(&policy["spec"]["matchConstraints"]["resourceRules"]).iter().any(|rule| {
+            let lists = |field: &str, name: &str| items(&rule[field]).iter().any(|item| item == name);
             lists("apiGroups", &kind.gvk.group)
                 && lists("apiVersions", &kind.gvk.version)
                 && lists("resources", &kind.plural)

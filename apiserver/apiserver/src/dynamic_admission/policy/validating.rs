@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use admission::AdmissionRequest;
+use apimachinery::json::items;
 use apimachinery::{ApiError, StatusReason};
 use serde_json::{Value, json};
 
 use super::evaluation::{Evaluations, Evaluator};
 use super::{Invocation, Misconfiguration};
 use crate::dynamic_admission::context::AdmissionContext;
-use crate::dynamic_admission::matching::items;
 
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 const ANNOTATION_BYTES_MAX: usize = 10 * 1024;
