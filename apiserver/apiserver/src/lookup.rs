@@ -1,22 +1,22 @@
 //! Read access to cluster objects for authentication and admission. Upstream uses informer-backed listers.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::ApiError;
 use async_trait::async_trait;
 use auth::{LookupError, ObjectLookup};
+use component_base::{Cache, Keep};
 use kinds::Kind;
-use parking_lot::Mutex;
 use registry::{ListOptions, ReadAt, Registry, StoredObject};
 use serde_json::Value;
+use store_api::Revision;
 
 /// Number of attempts and delay between them when waiting for an object that a controller is about to create.
 /// The total of 1.5 s matches upstream.
 const WAIT_ATTEMPTS: u32 = 30;
 const WAIT_INTERVAL: Duration = Duration::from_millis(50);
-/// Capacity of the decode cache. The oldest entry is evicted first.
+/// Number of objects in the decode cache.
 const CACHE_CAPACITY: usize = 16;
 
 /// Reads objects in their storage version from local state. A miss is confirmed with a linearizable read.
@@ -27,7 +27,7 @@ pub(crate) struct RegistryLookup {
 
 impl RegistryLookup {
     pub(crate) fn new(registry: Arc<Registry>) -> RegistryLookup {
-        RegistryLookup { registry, cache: DecodeCache::default() }
+        RegistryLookup { registry, cache: DecodeCache::new() }
     }
 
     /// Lists the objects of a resource in `namespace` with the consistency `at`.
@@ -71,8 +71,7 @@ impl RegistryLookup {
 
 /// Cache of recently decoded objects. Admitting one Pod looks up its Namespace, ServiceAccount and Node
 /// several times, and these rarely change.
-#[derive(Default)]
-struct DecodeCache(Mutex<VecDeque<CacheEntry>>);
+struct DecodeCache(Cache<Revision, Arc<CacheEntry>>);
 
 struct CacheEntry {
     kind: Arc<Kind>,
@@ -81,23 +80,21 @@ struct CacheEntry {
 }
 
 impl DecodeCache {
+    fn new() -> DecodeCache {
+        DecodeCache(Cache::new(CACHE_CAPACITY, Keep::Recent))
+    }
+
     /// Decodes `stored`. A hit requires identical bytes and revision, so entries never need invalidation.
     async fn decode(&self, kind: &Arc<Kind>, stored: &StoredObject) -> Result<Arc<Value>, ApiError> {
-        let is_same = |cache: &&CacheEntry| Arc::ptr_eq(&cache.kind, kind) && cache.stored == *stored;
-        let found = self.0.lock().iter().find(is_same).map(|cache| Arc::clone(&cache.value));
-        if let Some(value) = found {
-            return Ok(value);
+        if let Some(entry) = self.0.get(&stored.revision())
+            && Arc::ptr_eq(&entry.kind, kind)
+            && entry.stored == *stored
+        {
+            return Ok(Arc::clone(&entry.value));
         }
         let value = Arc::new(registry::decode(kind, stored).await?);
-        let mut all = self.0.lock();
-        if all.len() >= CACHE_CAPACITY {
-            all.pop_front();
-        }
-        all.push_back(CacheEntry {
-            kind: Arc::clone(kind),
-            stored: stored.clone(),
-            value: Arc::clone(&value),
-        });
+        let entry = CacheEntry { kind: Arc::clone(kind), stored: stored.clone(), value: Arc::clone(&value) };
+        self.0.insert(stored.revision(), Arc::new(entry), 1);
         Ok(value)
     }
 }
@@ -151,7 +148,6 @@ impl admission::View for RegistryLookup {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use store_api::Revision;
 
     use super::*;
 
@@ -159,7 +155,7 @@ mod tests {
     async fn object_is_decoded_once_per_revision() {
         let kind = Arc::clone(kinds::Catalog::builtin().kind("", "v1", "ConfigMap").expect("built-in kind"));
         let stored = |revision| StoredObject::new(&json!({"metadata": {"name": "a"}}), Revision(revision));
-        let cache = DecodeCache::default();
+        let cache = DecodeCache::new();
         let decode = async |revision| cache.decode(&kind, &stored(revision)).await.expect("valid object");
         let first = decode(1).await;
         assert_eq!(first["metadata"], json!({"name": "a", "resourceVersion": "1"}));
@@ -167,7 +163,7 @@ mod tests {
         for revision in 2..=CACHE_CAPACITY as u64 + 1 {
             assert_eq!(decode(revision).await["metadata"]["resourceVersion"], revision.to_string());
         }
-        assert!(!Arc::ptr_eq(&first, &decode(1).await), "the oldest entry should have been evicted");
-        assert_eq!(cache.0.lock().len(), CACHE_CAPACITY);
+        let other = StoredObject::new(&json!({"metadata": {"name": "b"}}), Revision(1));
+        assert_eq!(cache.decode(&kind, &other).await.expect("valid object")["metadata"]["name"], "b");
     }
 }

@@ -3,48 +3,50 @@
 //! Building a document takes megabytes, and every user may ask for one. So they are built one at a time, and kept
 //! until the catalog changes.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use apimachinery::{ApiError, GroupVersion};
+use component_base::{Cache, Keep};
 use kinds::{Catalog, openapi};
 use serde_json::Value;
 use tokio::sync::Mutex;
 
 use crate::discovery::Document;
 
-/// The size of the cached documents above which they are dropped.
+/// The total size of the cached documents.
 const CACHED_BYTES_MAX: usize = 16 << 20;
 
-/// The encoded documents of the latest catalog.
-#[derive(Default)]
-pub(crate) struct OpenApiV3(Arc<Mutex<Cached>>);
+/// The encoded documents.
+pub(crate) struct OpenApiV3 {
+    /// By path, with the generation of the catalog that they describe.
+    documents: Arc<Cache<String, (u64, Document)>>,
+    building: Arc<Mutex<()>>,
+}
 
-#[derive(Default)]
-struct Cached {
-    generation: u64,
-    by_path: HashMap<String, Document>,
+impl Default for OpenApiV3 {
+    fn default() -> OpenApiV3 {
+        OpenApiV3 {
+            documents: Arc::new(Cache::new(CACHED_BYTES_MAX, Keep::Reused)),
+            building: Arc::default(),
+        }
+    }
 }
 
 impl OpenApiV3 {
     /// Returns the document at a path such as `apis/apps/v1`, or fails with 404.
     pub(crate) async fn get(&self, catalog: Arc<Catalog>, path: String) -> Result<Document, ApiError> {
-        let mut cached = Arc::clone(&self.0).lock_owned().await;
-        if cached.generation < catalog.generation() {
-            *cached = Cached { generation: catalog.generation(), by_path: HashMap::new() };
+        let building = Arc::clone(&self.building).lock_owned().await;
+        if let Some((generation, document)) = self.documents.get(&path)
+            && generation >= catalog.generation()
+        {
+            return Ok(document);
         }
-        if let Some(document) = cached.by_path.get(&path) {
-            return Ok(document.clone());
-        }
+        let documents = Arc::clone(&self.documents);
         // The blocking task holds the lock, so a client that gives up cannot start a second one.
         let built = tokio::task::spawn_blocking(move || {
+            let _building = building;
             let document = Document::json(&build(&catalog, &path)?);
-            if cached.by_path.values().map(Document::bytes).sum::<usize>() > CACHED_BYTES_MAX {
-                cached.by_path.clear();
-            }
-            if cached.generation == catalog.generation() {
-                cached.by_path.insert(path, document.clone());
-            }
+            documents.insert(path, (catalog.generation(), document.clone()), document.bytes());
             Some(document)
         });
         built.await.map_err(ApiError::internal)?.ok_or_else(ApiError::no_such_path)

@@ -1,13 +1,12 @@
 //! Label and field selector evaluation for lists and watches. The upstream counterpart is
 //! `SelectionPredicate` in `k8s.io/apiserver/pkg/storage`.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use apimachinery::ApiError;
 use apimachinery::selector::{FieldSelector, LabelSelector, Operator};
+use component_base::{Cache, Keep};
 use kinds::{Conversion, Kind};
-use parking_lot::Mutex;
 use store_api::{Key, KeyRange, KeyValue, Revision};
 
 use crate::keys;
@@ -164,45 +163,44 @@ fn is_in_key(field: &str) -> bool {
     matches!(field, "metadata.name" | "metadata.namespace")
 }
 
-/// Capacity of the [`AttributeCache`]. It matches the number of recent revisions that the store buffers for
-/// watches.
-const CACHE_SLOTS: u64 = 128;
+/// Capacity of the [`AttributeCache`]. Its share for new entries matches the number of recent revisions that the
+/// store buffers for watches.
+const CACHED_MAX: usize = 256;
 
-/// Selector attributes of recently modified objects, for the watches that no index serves. A key has exactly one value per revision, so entries
-/// never need invalidation.
-#[derive(Debug, Default)]
-pub(crate) struct AttributeCache {
-    /// Direct-mapped by revision modulo [`CACHE_SLOTS`].
-    entries: Mutex<HashMap<u64, CacheEntry>>,
-}
-
+/// Selector attributes of recently modified objects, for the watches that no index serves. A key has exactly one
+/// value per revision, so entries never need invalidation.
 #[derive(Debug)]
+pub(crate) struct AttributeCache(Cache<Revision, CacheEntry>);
+
+#[derive(Clone, Debug)]
 struct CacheEntry {
-    revision: Revision,
     key: Key,
-    /// Part of the cache key, because selectable fields differ between versions.
+    /// Selectable fields differ between versions.
     kind: Arc<Kind>,
     attributes: Arc<SelectorAttributes>,
 }
 
+impl Default for AttributeCache {
+    fn default() -> AttributeCache {
+        AttributeCache(Cache::new(CACHED_MAX, Keep::Recent))
+    }
+}
+
 impl AttributeCache {
     async fn attributes(&self, kind: &Arc<Kind>, kv: &KeyValue) -> Result<Decoded, ApiError> {
-        let slot = kv.mod_revision.0 % CACHE_SLOTS;
-        if let Some(entry) = self.entries.lock().get(&slot)
-            && entry.revision == kv.mod_revision
+        if let Some(entry) = self.0.get(&kv.mod_revision)
             && entry.key == kv.key
             && Arc::ptr_eq(&entry.kind, kind)
         {
-            return Ok(Some(Arc::clone(&entry.attributes)));
+            return Ok(Some(entry.attributes));
         }
         let Some(attributes) = SelectorAttributes::of(kind, kv).await? else { return Ok(None) };
         let entry = CacheEntry {
-            revision: kv.mod_revision,
             key: Key::copy_from_slice(&kv.key),
             kind: Arc::clone(kind),
             attributes: Arc::clone(&attributes),
         };
-        self.entries.lock().insert(slot, entry);
+        self.0.insert(kv.mod_revision, entry, 1);
         Ok(Some(attributes))
     }
 }
@@ -235,8 +233,8 @@ mod tests {
             Selection::new(Arc::clone(&kind), "default", labels, FieldSelector::default(), Arc::clone(&cache))
         };
         let (one, two) = (watch("x=1"), watch("x=2"));
-        // The second and last revisions map to the same slot.
-        for (revision, label) in [(7, "1"), (8, "2"), (9, "1"), (8 + CACHE_SLOTS, "1")] {
+        for revision in 1..3 * CACHED_MAX as u64 {
+            let label = if revision % 3 == 0 { "1" } else { "2" };
             let kv = config_map(revision, label);
             assert_eq!(
                 (one.matches_change(&kv).await, two.matches_change(&kv).await),
@@ -245,6 +243,5 @@ mod tests {
             let lookup = async || cache.attributes(&kind, &kv).await.ok().flatten().expect("valid object");
             assert!(Arc::ptr_eq(&lookup().await, &lookup().await));
         }
-        assert_eq!(cache.entries.lock().len(), 3);
     }
 }

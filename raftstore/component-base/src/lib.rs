@@ -8,11 +8,13 @@
 
 mod backoff;
 mod blocking;
+mod cache;
 pub mod health;
 pub mod process;
 mod tasks;
 
 pub use backoff::Backoff;
 pub use blocking::{BlockingError, BlockingQueue};
+pub use cache::{Cache, Keep};
 pub use health::{Health, Impact, Job, Task};
 pub use tasks::Tasks;

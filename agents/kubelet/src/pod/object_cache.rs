@@ -1,19 +1,19 @@
 //! TTL cache of the ConfigMaps and Secrets that pods reference. The upstream counterparts are
 //! `pkg/kubelet/configmap` and `pkg/kubelet/secret`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use client::kube::{self, Api, Client};
 use client::path_segment;
-use parking_lot::Mutex;
+use component_base::Keep;
 use tokio::time::Instant;
 
 /// Cache TTL. Together with the volume refresh interval, it bounds how long a change takes to reach a volume.
 const TTL: Duration = Duration::from_secs(4);
-/// Maximum number of cached objects per kind. Expired entries are dropped when it is reached.
+/// Maximum number of cached objects per kind.
 const ENTRIES_MAX: usize = 1024;
 
 /// A failure to fetch an object.
@@ -30,15 +30,19 @@ pub(crate) enum FetchError {
 /// A cache of ConfigMaps and Secrets, which many pods share and poll every few seconds.
 pub(crate) struct ObjectCache {
     client: Client,
-    config_maps: Mutex<Cache<ConfigMap>>,
-    secrets: Mutex<Cache<Secret>>,
+    config_maps: Cache<ConfigMap>,
+    secrets: Cache<Secret>,
 }
 
-type Cache<K> = HashMap<(String, String), (Instant, Option<Arc<K>>)>;
+type Cache<K> = component_base::Cache<(String, String), (Instant, Option<Arc<K>>)>;
 
 impl ObjectCache {
     pub(crate) fn new(client: Client) -> ObjectCache {
-        ObjectCache { client, config_maps: Mutex::default(), secrets: Mutex::default() }
+        ObjectCache {
+            client,
+            config_maps: Cache::new(ENTRIES_MAX, Keep::Recent),
+            secrets: Cache::new(ENTRIES_MAX, Keep::Recent),
+        }
     }
 
     /// Returns a ConfigMap that is at most a few seconds old. `fresh` bypasses the cache.
@@ -63,7 +67,7 @@ impl ObjectCache {
 }
 
 async fn get<K>(
-    cache: &Mutex<Cache<K>>,
+    cache: &Cache<K>,
     client: &Client,
     kind: &'static str,
     namespace: &str,
@@ -79,7 +83,7 @@ where
     let missing = || FetchError::Missing { kind, name: name.to_owned() };
     let key = (namespace.to_owned(), name.to_owned());
     if !fresh {
-        let cached = cache.lock().get(&key).cloned();
+        let cached = cache.get(&key);
         if let Some((at, object)) = cached
             && at.elapsed() < TTL
         {
@@ -90,7 +94,7 @@ where
     let found = match api.get_opt(&path_segment(name)).await {
         Ok(found) => found.map(Arc::new),
         Err(error) => {
-            let known = cache.lock().get(&key).cloned();
+            let known = cache.get(&key);
             // As upstream, serve stale data so that containers can restart while the API server is
             // unreachable.
             return match known.filter(|_| !is_client_error(&error)) {
@@ -99,13 +103,7 @@ where
             };
         }
     };
-    let mut cache = cache.lock();
-    if cache.len() >= ENTRIES_MAX {
-        cache.retain(|_, (at, _)| at.elapsed() < TTL);
-    }
-    if cache.len() < ENTRIES_MAX {
-        cache.insert(key, (Instant::now(), found.clone()));
-    }
+    cache.insert(key, (Instant::now(), found.clone()), 1);
     found.ok_or_else(missing)
 }
 

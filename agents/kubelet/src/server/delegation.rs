@@ -1,12 +1,11 @@
 //! Delegated authentication and authorization: the API server reviews the token and the access of each caller
 //! that is not privileged by its certificate. The upstream counterpart is `pkg/kubelet/server/auth.go`.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use client::kube::Client;
+use component_base::{Cache, Keep};
 use http::{Request, StatusCode};
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
@@ -29,9 +28,9 @@ pub(crate) struct Access {
     pub(crate) subresources: &'static [&'static str],
 }
 
+#[derive(Clone)]
 struct Reviewed {
     status: Value,
-    is_approved: bool,
     expiry: Instant,
 }
 
@@ -39,13 +38,21 @@ struct Reviewed {
 pub(crate) struct Delegation {
     client: Client,
     node: String,
-    cache: Mutex<HashMap<[u8; 32], Reviewed>>,
+    approvals: Cache<[u8; 32], Reviewed>,
+    /// Separate, so that invalid tokens cannot displace valid ones.
+    rejections: Cache<[u8; 32], Reviewed>,
     reviews: Semaphore,
 }
 
 impl Delegation {
     pub(crate) fn new(client: Client, node: String) -> Delegation {
-        Delegation { client, node, cache: Mutex::default(), reviews: Semaphore::new(REVIEWS_MAX) }
+        Delegation {
+            client,
+            node,
+            approvals: Cache::new(CACHED_MAX, Keep::Recent),
+            rejections: Cache::new(CACHED_MAX, Keep::Recent),
+            reviews: Semaphore::new(REVIEWS_MAX),
+        }
     }
 
     /// Checks the access of the user in the client certificate or, without one, in the `Authorization` header.
@@ -97,8 +104,12 @@ impl Delegation {
     async fn review(&self, api_version: &str, kind: &str, spec: Value) -> Result<Value, HttpError> {
         let body = json!({"apiVersion": api_version, "kind": kind, "spec": spec}).to_string();
         let key: [u8; 32] = Sha256::digest(&body).into();
-        if let Some(cached) = self.cache.lock().get(&key).filter(|cached| cached.expiry > Instant::now()) {
-            return Ok(cached.status.clone());
+        for cache in [&self.approvals, &self.rejections] {
+            if let Some(cached) = cache.get(&key)
+                && cached.expiry > Instant::now()
+            {
+                return Ok(cached.status);
+            }
         }
         let failed = |error: &dyn std::fmt::Display| {
             tracing::debug!(%error, kind, "review failed");
@@ -115,16 +126,9 @@ impl Delegation {
         let response = tokio::time::timeout(REVIEW_TIMEOUT, send).await.map_err(|error| failed(&error))?;
         let status = response.map_err(|error| failed(&error))?["status"].clone();
         let is_approved = status["allowed"] == true || status["authenticated"] == true;
-        let now = Instant::now();
-        let mut cache = self.cache.lock();
-        if cache.len() >= CACHED_MAX {
-            // Rejections go first, so that invalid tokens cannot displace valid ones.
-            cache.retain(|_, cached| cached.is_approved && cached.expiry > now);
-        }
-        if cache.len() < CACHED_MAX {
-            let expiry = now + if is_approved { APPROVED_TTL } else { REJECTED_TTL };
-            cache.insert(key, Reviewed { status: status.clone(), is_approved, expiry });
-        }
+        let (cache, ttl) =
+            if is_approved { (&self.approvals, APPROVED_TTL) } else { (&self.rejections, REJECTED_TTL) };
+        cache.insert(key, Reviewed { status: status.clone(), expiry: Instant::now() + ttl }, 1);
         Ok(status)
     }
 }

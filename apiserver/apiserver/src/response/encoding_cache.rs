@@ -1,13 +1,13 @@
 //! Encoded objects that responses share, so that an object is decoded once per version and representation rather
 //! than once per request. The upstream counterpart is `cacher.cachingObject`, which covers only watch events.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use component_base::{Cache, Keep};
 use kinds::Kind;
-use parking_lot::Mutex;
 use registry::StoredObject;
 use store_api::Revision;
 
@@ -19,6 +19,8 @@ const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
 const LIST_ITEMS_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Covers the distance between watches that keep up.
 const EVENTS_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The memory of an entry without its key and encoding, including its share of the table.
+const ENTRY_BYTES: usize = 2 * size_of::<Entry>();
 
 /// The `includeObject` parameter: how much of each object a Table row embeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,8 +52,8 @@ pub(crate) struct EncodingCaches {
 impl Default for EncodingCaches {
     fn default() -> Self {
         EncodingCaches {
-            list_items: EncodingCache::new(LIST_ITEMS_BYTES_MAX, WhenFull::KeepEntries),
-            events: EncodingCache::new(EVENTS_BYTES_MAX, WhenFull::DropOldest),
+            list_items: EncodingCache::new(LIST_ITEMS_BYTES_MAX, Keep::Reused),
+            events: EncodingCache::new(EVENTS_BYTES_MAX, Keep::Recent),
         }
     }
 }
@@ -61,41 +63,18 @@ impl EncodingCaches {
     pub(crate) async fn expire(&self) {
         loop {
             tokio::time::sleep(EXPIRY_PERIOD).await;
-            for cache in [&self.list_items, &self.events] {
-                let expired = cache.generations.lock().rotate();
-                drop(expired);
-            }
+            self.list_items.drop_unused();
+            self.events.drop_unused();
         }
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WhenFull {
-    /// For repeated scans: one that is larger than the cache would otherwise evict each entry before its reuse.
-    KeepEntries,
-    DropOldest,
 }
 
 /// The latest encoding of each object in each representation, up to a size limit.
 #[derive(Debug)]
 pub(crate) struct EncodingCache {
-    bytes_max: usize,
-    when_full: WhenFull,
     hasher: RandomState,
-    generations: Mutex<Generations>,
-}
-
-/// The entries by the hash of their kind, representation and key. Using an entry moves it to `current`.
-#[derive(Debug)]
-struct Generations {
-    current: Generation,
-    previous: Generation,
-}
-
-#[derive(Debug)]
-struct Generation {
-    entries: HashMap<u64, Entry>,
-    bytes: usize,
+    /// By the hash of the kind, the representation and the key, so that a lookup allocates nothing.
+    entries: Cache<u64, Arc<Entry>>,
 }
 
 #[derive(Debug)]
@@ -107,17 +86,12 @@ struct Entry {
     /// The revision at which the object was stored, and the resourceVersion that it is shown with.
     revisions: [Revision; 2],
     encoded: Arc<[u8]>,
+    is_used: AtomicBool,
 }
 
 impl EncodingCache {
-    fn new(bytes_max: usize, when_full: WhenFull) -> EncodingCache {
-        let generations = Generations { current: Generation::new(), previous: Generation::new() };
-        EncodingCache {
-            bytes_max,
-            when_full,
-            hasher: RandomState::new(),
-            generations: Mutex::new(generations),
-        }
+    fn new(bytes_max: usize, keep: Keep) -> EncodingCache {
+        EncodingCache { hasher: RandomState::new(), entries: Cache::new(bytes_max, keep) }
     }
 
     /// Returns the encoding of this version of an object.
@@ -129,11 +103,8 @@ impl EncodingCache {
     ) -> Option<Arc<[u8]>> {
         let (key, modified) = stored.origin()?;
         let slot = self.hasher.hash_one((Arc::as_ptr(kind), representation, key));
-        let Generations { current, previous } = &mut *self.generations.lock();
-        if let Some(entry) = previous.remove(slot) {
-            current.insert(slot, entry);
-        }
-        let entry = current.entries.get(&slot)?;
+        let entry = self.entries.get(&slot)?;
+        entry.is_used.store(true, Ordering::Relaxed);
         let is_same = entry.kind.as_ptr() == Arc::as_ptr(kind)
             && (entry.representation, &*entry.key, entry.revisions)
                 == (representation, key, [modified, stored.revision()]);
@@ -148,9 +119,7 @@ impl EncodingCache {
         stored: &StoredObject,
         encoded: &[u8],
     ) {
-        let Some((key, modified)) = stored.origin().filter(|_| encoded.len() <= self.bytes_max / 2) else {
-            return;
-        };
+        let Some((key, modified)) = stored.origin() else { return };
         let slot = self.hasher.hash_one((Arc::as_ptr(kind), representation, key));
         let revisions = [modified, stored.revision()];
         let entry = Entry {
@@ -159,51 +128,14 @@ impl EncodingCache {
             key: key.into(),
             revisions,
             encoded: encoded.into(),
+            is_used: AtomicBool::new(true),
         };
-        let mut generations = self.generations.lock();
-        generations.previous.remove(slot);
-        generations.current.remove(slot);
-        if self.when_full == WhenFull::DropOldest
-            && generations.current.bytes + entry.bytes() > self.bytes_max / 2
-        {
-            generations.rotate();
-        }
-        if generations.bytes() + entry.bytes() <= self.bytes_max {
-            generations.current.insert(slot, entry);
-        }
-    }
-}
-
-impl Generations {
-    fn bytes(&self) -> usize {
-        self.current.bytes + self.previous.bytes
+        self.entries.insert(slot, Arc::new(entry), ENTRY_BYTES + key.len() + encoded.len());
     }
 
-    /// Starts a new generation and returns the one that has expired.
-    fn rotate(&mut self) -> Generation {
-        std::mem::replace(&mut self.previous, std::mem::replace(&mut self.current, Generation::new()))
-    }
-}
-
-impl Generation {
-    fn new() -> Generation {
-        Generation { entries: HashMap::new(), bytes: 0 }
-    }
-
-    fn insert(&mut self, slot: u64, entry: Entry) {
-        self.bytes += entry.bytes();
-        self.bytes -= self.entries.insert(slot, entry).map_or(0, |replaced| replaced.bytes());
-    }
-
-    fn remove(&mut self, slot: u64) -> Option<Entry> {
-        self.entries.remove(&slot).inspect(|entry| self.bytes -= entry.bytes())
-    }
-}
-
-impl Entry {
-    fn bytes(&self) -> usize {
-        // A hash table is at least about half full.
-        2 * size_of::<Entry>() + self.key.len() + self.encoded.len()
+    /// Drops the entries that have not been used since the previous call.
+    fn drop_unused(&self) {
+        self.entries.retain(|entry| entry.is_used.swap(false, Ordering::Relaxed));
     }
 }
 
@@ -227,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_cache_keeps_its_oldest_or_its_newest_entries_until_they_expire() {
+    fn cache_is_bounded_in_bytes_and_drops_unused_entries() {
         let kind = Arc::clone(kinds::Catalog::builtin().kind("", "v1", "Pod").expect("built-in kind"));
         let added = Representation {
             view: View::Full,
@@ -237,22 +169,18 @@ mod tests {
             include: IncludeObject::None,
             event_type: "ADDED",
         };
-        for (when_full, kept, dropped) in [(WhenFull::KeepEntries, 1, 99), (WhenFull::DropOldest, 99, 1)] {
-            let cache = EncodingCache::new(10_000, when_full);
-            for number in 1..100 {
-                cache.insert(&kind, added, &object(number), &[0; 1000]);
-                assert!(cache.generations.lock().bytes() <= 10_000);
-            }
-            let has = |representation, object| cache.get(&kind, representation, &object).is_some();
-            assert!(has(added, object(kept)) && !has(added, object(dropped)));
-            assert!(
-                !has(Representation { event_type: "DELETED", ..added }, object(kept))
-                    && !has(added, object(kept).at(Revision(100)))
-            );
-            cache.generations.lock().rotate();
-            assert!(has(added, object(kept)));
-            cache.generations.lock().rotate();
-            assert_eq!(cache.generations.lock().previous.entries.len(), 1);
+        let cache = EncodingCache::new(10_000, Keep::Recent);
+        for number in 1..100 {
+            cache.insert(&kind, added, &object(number), &[0; 1000]);
         }
+        let has = |representation, object| cache.get(&kind, representation, &object).is_some();
+        let kept = || (1..100).filter(|number| has(added, object(*number))).count();
+        assert!((2..10).contains(&kept()) && has(added, object(99)));
+        assert!(!has(Representation { event_type: "DELETED", ..added }, object(99)));
+        assert!(!has(added, object(99).at(Revision(100))));
+        cache.drop_unused();
+        assert!(has(added, object(99)));
+        cache.drop_unused();
+        assert_eq!(kept(), 1);
     }
 }
