@@ -18,7 +18,7 @@ pub mod reviews;
 mod user;
 
 pub use authn::authenticator::{
-    Authenticated, Authenticator, AuthnError, Credentials, TokenAuthenticator, bearer_token,
+    Authenticated, Authenticator, AuthnError, Credentials, ExternalError, TokenAuthenticator, bearer_token,
     is_open_to_anonymous,
 };
 pub use authn::bootstrap_token::{BootstrapToken, BootstrapTokenError};

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::cache::{Cache, Key};
 use crate::config::{self, ConfigError, ReviewVersion, each, require};
-use crate::endpoint::Endpoint;
-use crate::expression::Expression;
+use crate::endpoint::{CallError, Endpoint};
+use crate::expression::{Expression, ExpressionError};
 
 const TIMEOUT_MAX: SignedDuration = SignedDuration::from_secs(30);
 const AUTHORIZED_TTL: SignedDuration = SignedDuration::from_mins(5);
@@ -100,6 +100,17 @@ struct Webhook {
     failure_policy: FailurePolicy,
     conditions: Arc<[Expression]>,
     cache: Cache<Decision>,
+}
+
+/// The reason for which a webhook's failure policy decides.
+#[derive(Debug, thiserror::Error)]
+enum ReviewError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Condition(#[from] ExpressionError),
+    #[error(transparent)]
+    Aborted(#[from] tokio::task::JoinError),
 }
 
 impl Authorizers {
@@ -232,7 +243,7 @@ impl Webhook {
 
     async fn authorize(&self, attributes: &Attributes<'_>, now: Timestamp) -> Decision {
         self.review(spec(attributes), now).await.unwrap_or_else(|error| {
-            tracing::warn!(webhook = self.name, error, "authorization webhook failed");
+            tracing::warn!(webhook = self.name, %error, "authorization webhook failed");
             let reason = format!("authorization webhook {:?} failed", self.name);
             match self.failure_policy {
                 FailurePolicy::NoOpinion => Decision::NoOpinion(reason),
@@ -241,7 +252,7 @@ impl Webhook {
         })
     }
 
-    async fn review(&self, mut spec: Value, now: Timestamp) -> Result<Decision, String> {
+    async fn review(&self, mut spec: Value, now: Timestamp) -> Result<Decision, ReviewError> {
         let key = Key::of(&spec);
         if let Some(decision) = self.cache.get(key, now) {
             return Ok(decision);
@@ -270,7 +281,7 @@ impl Webhook {
     }
 
     /// Evaluates the match conditions. One that is false outweighs any that fail.
-    async fn matches(&self, spec: &Value) -> Result<bool, String> {
+    async fn matches(&self, spec: &Value) -> Result<bool, ReviewError> {
         if self.conditions.is_empty() {
             return Ok(true);
         }
@@ -283,7 +294,7 @@ impl Webhook {
                 results.into_iter().find(Result::is_err).unwrap_or(Ok(true))
             }
         };
-        tokio::task::spawn_blocking(evaluate).await.map_err(|error| error.to_string())?
+        Ok(tokio::task::spawn_blocking(evaluate).await??)
     }
 }
 

@@ -17,6 +17,15 @@ const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// Calls in progress. Further ones wait, within their timeout.
 const CALLS_MAX: usize = 64;
 
+/// A call that produced no JSON.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error("request to {url} failed: {cause}")]
+    Failed { url: String, cause: Box<dyn std::error::Error + Send + Sync> },
+    #[error("request to {url} timed out after {timeout:?}")]
+    TimedOut { url: String, timeout: Duration },
+}
+
 pub(crate) struct Endpoint {
     client: kube::Client,
     url: Uri,
@@ -52,10 +61,10 @@ impl Endpoint {
     }
 
     /// Sends a POST with `body`, or a GET without one.
-    pub(crate) async fn call(&self, body: Option<&Value>, timeout: Duration) -> Result<Value, String> {
+    pub(crate) async fn call(&self, body: Option<&Value>, timeout: Duration) -> Result<Value, CallError> {
         match tokio::time::timeout(timeout, self.exchange(body)).await {
-            Ok(result) => result.map_err(|error| format!("request to {} failed: {error}", self.url)),
-            Err(_) => Err(format!("request to {} timed out after {timeout:?}", self.url)),
+            Ok(result) => result.map_err(|cause| CallError::Failed { url: self.url.to_string(), cause }),
+            Err(_) => Err(CallError::TimedOut { url: self.url.to_string(), timeout }),
         }
     }
 

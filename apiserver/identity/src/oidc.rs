@@ -10,7 +10,7 @@ mod keys;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use auth::{Authenticated, TokenAuthenticator};
+use auth::{Authenticated, ExternalError, TokenAuthenticator};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
@@ -22,6 +22,14 @@ use crate::config::ConfigError;
 
 /// The configured issuers. Their keys are fetched when first needed, so an issuer may run in the cluster itself.
 pub struct Oidc(RwLock<Vec<Arc<Issuer>>>);
+
+#[derive(Debug, thiserror::Error)]
+enum TokenError {
+    #[error("oidc: verify token: {0}")]
+    Signature(keys::SignatureError),
+    #[error("oidc: {0}")]
+    Claims(claims::ClaimError),
+}
 
 impl Oidc {
     /// Creates the issuers of an `AuthenticationConfiguration`.
@@ -54,7 +62,7 @@ impl TokenAuthenticator for Oidc {
         token: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<Option<Authenticated>, String> {
+    ) -> Result<Option<Authenticated>, ExternalError> {
         // An ID token is addressed to an OAuth client, and counts only for the API server's own audience.
         if !audiences.is_empty() && !audiences.iter().any(|audience| audience == auth::ISSUER) {
             return Ok(None);
@@ -62,9 +70,9 @@ impl TokenAuthenticator for Oidc {
         let Some(claims) = unverified_claims(token) else { return Ok(None) };
         let issuer = self.0.read().iter().find(|issuer| claims["iss"] == *issuer.keys.issuer()).cloned();
         let Some(issuer) = issuer else { return Ok(None) };
-        issuer.keys.verify(token, now).await.map_err(|error| format!("oidc: verify token: {error}"))?;
+        issuer.keys.verify(token, now).await.map_err(TokenError::Signature)?;
         let user = tokio::task::spawn_blocking(move || issuer.rules.user(&claims, now)).await;
-        let user = user.map_err(|error| error.to_string())?.map_err(|error| format!("oidc: {error}"))?;
+        let user = user?.map_err(TokenError::Claims)?;
         Ok(Some(Authenticated { user, audiences: vec![auth::ISSUER.to_owned()] }))
     }
 }

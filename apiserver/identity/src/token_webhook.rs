@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use auth::{Authenticated, TokenAuthenticator, UserInfo};
+use auth::{Authenticated, ExternalError, TokenAuthenticator, UserInfo};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::cache::{Cache, Key};
 use crate::config::{ConfigError, ReviewVersion};
-use crate::endpoint::Endpoint;
+use crate::endpoint::{CallError, Endpoint};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,6 +32,17 @@ struct Status {
     error: Option<String>,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ReviewError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("invalid TokenReview status: {0}")]
+    InvalidStatus(#[from] serde_json::Error),
+    /// The webhook's own reason.
+    #[error("{0}")]
+    Rejected(String),
+}
+
 impl TokenWebhook {
     /// Creates a client for the webhook in a kubeconfig file. Responses are cached for `ttl`.
     pub async fn new(
@@ -47,7 +58,7 @@ impl TokenWebhook {
         })
     }
 
-    async fn review(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Status, String> {
+    async fn review(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Status, ReviewError> {
         let review = json!({
             "apiVersion": self.version.in_group("authentication.k8s.io"),
             "kind": "TokenReview",
@@ -63,8 +74,7 @@ impl TokenWebhook {
         if let Some(user) = status.get_mut("user").and_then(|user| user.as_object_mut()) {
             user.retain(|_, field| !field.is_null());
         }
-        let status =
-            Status::deserialize(status).map_err(|error| format!("invalid TokenReview status: {error}"))?;
+        let status = Status::deserialize(status)?;
         self.cache.insert(key, status.clone(), now, self.ttl);
         Ok(status)
     }
@@ -77,14 +87,17 @@ impl TokenAuthenticator for TokenWebhook {
         token: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<Option<Authenticated>, String> {
+    ) -> Result<Option<Authenticated>, ExternalError> {
         let own = [auth::ISSUER.to_owned()];
         let wanted = if audiences.is_empty() { &own } else { audiences };
         let status = self.review(token, wanted, now).await?;
         let Some(user) =
             status.user.filter(|user| status.authenticated == Some(true) && !user.name.is_empty())
         else {
-            return status.error.filter(|error| !error.is_empty()).map_or(Ok(None), Err);
+            return match status.error {
+                Some(reason) if !reason.is_empty() => Err(ReviewError::Rejected(reason).into()),
+                _ => Ok(None),
+            };
         };
         // A webhook that names no audiences vouches only for the API server's own.
         let mut audiences =

@@ -17,6 +17,7 @@ use kinds::{Catalog, Kind};
 use serde_json::Value;
 use store_api::{KeyValue, Revision, StoreLeaseId};
 
+use self::upstream_codec::ImportError;
 use crate::codec::StoredObject;
 use crate::environment::Environment;
 use crate::{codec, keys, resources};
@@ -128,7 +129,7 @@ pub fn import(kvs: &[KeyValue], environment: &dyn Environment) -> Converted {
                         kv,
                     );
                 }
-                Err(reason) => converted.skip(&key, reason),
+                Err(reason) => converted.skip(&key, reason.to_string()),
             }
         } else if let Some(((resource, ..), _)) = lookup(&custom, &key) {
             match upstream_codec::decode(&kv.value) {
@@ -137,7 +138,7 @@ pub fn import(kvs: &[KeyValue], environment: &dyn Environment) -> Converted {
                         StoredObject::new(&object, Revision(0)).with_api_version(&object["apiVersion"]);
                     converted.push(resource, key.to_string(), stored.body().clone(), kv);
                 }
-                Err(reason) => converted.skip(&key, reason),
+                Err(reason) => converted.skip(&key, reason.to_string()),
             }
         } else if !upstream_keys::is_bookkeeping(&key) {
             converted.skip(&key, unknown_key(&key));
@@ -153,16 +154,19 @@ pub fn import(kvs: &[KeyValue], environment: &dyn Environment) -> Converted {
     converted
 }
 
-fn import_builtin(kind: &Kind, value: &[u8]) -> Result<Value, String> {
+fn import_builtin(kind: &Kind, value: &[u8]) -> Result<Value, ImportError> {
     let mut object = upstream_codec::decode(value)?;
     let catalog = Catalog::builtin();
     let api_version = object::api_version(&object);
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let written = catalog.kind(group, version, object::kind(&object));
     let written = written.filter(|written| written.storage == kind.storage);
-    let written = written.ok_or_else(|| upstream_codec::unsupported(api_version, object::kind(&object)))?;
+    let written = written.ok_or_else(|| ImportError::UnsupportedVersion {
+        kind: object::kind(&object).to_owned(),
+        api_version: api_version.to_owned(),
+    })?;
     written.apply_defaults(&mut object);
-    written.convert_to_storage_sync(&mut object).map_err(|error| error.to_string())?;
+    written.convert_to_storage_sync(&mut object)?;
     kind.normalize(&mut object);
     Ok(object)
 }

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::remote::{Documents, Remote, set_identity};
-use crate::webhook_client::WebhookClient;
 use crate::webhook_client::service_resolver::Unresolved;
+use crate::webhook_client::{WebhookClient, WebhookError};
 use crate::writer::{API_SERVICES, Writer, is_leader};
 
 /// Interval between checks of the Service's endpoints, and between probes of an unavailable server.
@@ -24,6 +24,21 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of requests that must fail in a row, since each may go to another endpoint.
 const PROBE_ATTEMPTS: usize = 3;
+
+/// The reason for which an extension server's document could not be fetched.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error(transparent)]
+    Identity(#[from] ApiError),
+    #[error(transparent)]
+    Call(#[from] WebhookError),
+    #[error("bad status from {url}: {code}")]
+    Status { url: String, code: u16 },
+    #[error("invalid JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Aborted(#[from] tokio::task::JoinError),
+}
 
 /// The `Available` condition of an APIService.
 pub(super) struct Condition {
@@ -107,7 +122,7 @@ fn unresolved(remote: &Remote, error: Unresolved) -> Condition {
     }
 }
 
-async fn probe(client: &WebhookClient, remote: &Remote) -> Result<Documents, String> {
+async fn probe(client: &WebhookClient, remote: &Remote) -> Result<Documents, ProbeError> {
     let mut resources = fetch(client, remote, &remote.path()).await;
     for _ in 1..PROBE_ATTEMPTS {
         if resources.is_err() {
@@ -121,19 +136,19 @@ async fn probe(client: &WebhookClient, remote: &Remote) -> Result<Documents, Str
     Ok(Documents::new(&remote.version, &resources, &index, v2))
 }
 
-async fn fetch(client: &WebhookClient, remote: &Remote, path: &str) -> Result<Value, String> {
+async fn fetch(client: &WebhookClient, remote: &Remote, path: &str) -> Result<Value, ProbeError> {
     let body = fetch_bytes(client, remote, path).await?;
     let parsed = tokio::task::spawn_blocking(move || decode::from_slice(&body).map(|(value, _)| value)).await;
-    parsed.map_err(|error| error.to_string())?.map_err(|error| format!("invalid JSON: {error}"))
+    Ok(parsed??)
 }
 
-async fn fetch_bytes(client: &WebhookClient, remote: &Remote, path: &str) -> Result<Bytes, String> {
+async fn fetch_bytes(client: &WebhookClient, remote: &Remote, path: &str) -> Result<Bytes, ProbeError> {
     let mut headers = HeaderMap::new();
     let user = UserInfo::new("system:kube-aggregator", [auth::MASTERS]);
-    set_identity(&mut headers, &user).map_err(|error| error.message)?;
-    let response = client.get(&remote.config(path), headers, PROBE_TIMEOUT).await.map_err(|error| error.0)?;
+    set_identity(&mut headers, &user)?;
+    let response = client.get(&remote.config(path), headers, PROBE_TIMEOUT).await?;
     if !response.status().is_success() {
-        return Err(format!("bad status from {}: {}", remote.config(path).url(), response.status().as_u16()));
+        return Err(ProbeError::Status { url: remote.config(path).url(), code: response.status().as_u16() });
     }
     Ok(response.into_body())
 }

@@ -9,7 +9,7 @@ use kinds::{ConversionError, Converter};
 use registry::{Environment, SystemEnvironment};
 use serde_json::{Value, json};
 
-use crate::webhook_client::{WebhookClient, WebhookConfig};
+use crate::webhook_client::{WebhookClient, WebhookConfig, WebhookError};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,8 +50,28 @@ impl Converter for WebhookConverter {
     }
 }
 
+/// The reason for which a review produced no objects.
+#[derive(Debug, thiserror::Error)]
+enum ReviewError {
+    #[error(transparent)]
+    Call(#[from] WebhookError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("expected {field} to be {wanted:?}, got {found}")]
+    Unexpected { field: &'static str, wanted: String, found: Value },
+    /// The webhook's own message.
+    #[error("{0}")]
+    Failure(String),
+    #[error("response.convertedObjects is not a list")]
+    NoObjects,
+}
+
 impl WebhookConverter {
-    async fn review(&self, objects: Vec<Value>, target: &GroupVersionKind) -> Result<Vec<Value>, String> {
+    async fn review(
+        &self,
+        objects: Vec<Value>,
+        target: &GroupVersionKind,
+    ) -> Result<Vec<Value>, ReviewError> {
         let (uid, desired) = (SystemEnvironment.new_uid(), target.group_version().to_string());
         let mut review = json!({
             "apiVersion": self.review_version,
@@ -60,9 +80,8 @@ impl WebhookConverter {
         });
         review["request"]["objects"] = Value::Array(objects);
         let body = review.to_string().into_bytes();
-        let reply =
-            self.client.post_json(&self.config, body, TIMEOUT).await.map_err(|error| error.to_string())?;
-        let (mut reply, _) = apimachinery::decode::from_slice(&reply).map_err(|error| error.to_string())?;
+        let reply = self.client.post_json(&self.config, body, TIMEOUT).await?;
+        let (mut reply, _) = apimachinery::decode::from_slice(&reply)?;
         // Only v1 requires the response to identify its request.
         if self.review_version.ends_with("/v1") {
             expect("apiVersion", &reply["apiVersion"], &self.review_version)?;
@@ -71,12 +90,12 @@ impl WebhookConverter {
         }
         let result = &reply["response"]["result"];
         if let Some(message) = result["message"].as_str().filter(|_| result["status"] != "Success") {
-            return Err(message.to_owned());
+            return Err(ReviewError::Failure(message.to_owned()));
         }
         expect("response.result.status", &result["status"], "Success")?;
         let Some(Value::Array(converted)) = reply.pointer_mut("/response/convertedObjects").map(Value::take)
         else {
-            return Err("response.convertedObjects is not a list".to_owned());
+            return Err(ReviewError::NoObjects);
         };
         for object in &converted {
             expect("apiVersion of a converted object", &object["apiVersion"], &desired)?;
@@ -86,6 +105,9 @@ impl WebhookConverter {
     }
 }
 
-fn expect(field: &str, found: &Value, wanted: &str) -> Result<(), String> {
-    if found == wanted { Ok(()) } else { Err(format!("expected {field} to be {wanted:?}, got {found}")) }
+fn expect(field: &'static str, found: &Value, wanted: &str) -> Result<(), ReviewError> {
+    if found != wanted {
+        return Err(ReviewError::Unexpected { field, wanted: wanted.to_owned(), found: found.clone() });
+    }
+    Ok(())
 }

@@ -13,6 +13,7 @@ use registry::Registry;
 use serde_json::Value;
 
 use super::reinvocation::Reinvocation;
+use super::review::CallError;
 use crate::authorizer::ServerAuthorizer;
 use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
@@ -24,7 +25,7 @@ const REMEMBERED_MAX: usize = 128;
 const REMEMBERED_WEIGHT_MAX: usize = 8 * 1024 * 1024;
 
 /// The response of a webhook, or the reason why the call failed.
-type CallResult = Result<Arc<Value>, String>;
+type CallResult = Result<Arc<Value>, CallError>;
 
 /// A plugin that is configured through API objects.
 #[async_trait]
@@ -85,7 +86,8 @@ impl<'a> AdmissionContext<'a> {
             return response;
         }
         let response = call.await;
-        let weight = response.as_ref().map_or_else(String::len, |response| weight::of(response));
+        let weight =
+            response.as_ref().map_or_else(|error| error.to_string().len(), |response| weight::of(response));
         let mut responses = self.responses.lock();
         while responses.len() >= REMEMBERED_MAX
             || responses.iter().map(|(_, weight, _)| weight).sum::<usize>() > REMEMBERED_WEIGHT_MAX

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use admission::{AdmissionRequest, Operation, View};
 use apimachinery::json::{items, strings};
-use apimachinery::selector::LabelSelector;
+use apimachinery::selector::{LabelSelector, SelectorError};
 use apimachinery::{ApiError, GroupResource, GroupVersionKind, GroupVersionResource, decode, object};
 use kinds::Kind;
 use serde_json::{Value, json};
@@ -28,8 +28,8 @@ pub(crate) struct Matcher {
     rules: Option<Vec<Value>>,
     excluded: Vec<Value>,
     is_equivalent: bool,
-    namespaces: Result<LabelSelector, String>,
-    objects: Result<LabelSelector, String>,
+    namespaces: Result<LabelSelector, SelectorError>,
+    objects: Result<LabelSelector, SelectorError>,
 }
 
 impl Matcher {
@@ -38,7 +38,7 @@ impl Matcher {
     pub(crate) fn new(source: &Value, rules: Option<&Value>) -> Matcher {
         let selector = |field: &str| match source.get(field).filter(|selector| !selector.is_null()) {
             None => Ok(LabelSelector::everything()),
-            selector => LabelSelector::from_value(selector).map_err(|error| error.to_string()),
+            selector => LabelSelector::from_value(selector),
         };
         Matcher {
             rules: rules.map(|rules| items(rules).to_vec()),

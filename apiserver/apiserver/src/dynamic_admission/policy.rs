@@ -117,13 +117,13 @@ impl Source {
             if bound.is_empty() {
                 continue;
             }
-            let misconfigured = |binding: Option<&Binding>, message: String| {
+            let misconfigured = |binding: Option<&Binding>, error: &dyn std::fmt::Display| {
                 let scope = if binding.is_some() { "binding" } else { "policy" };
                 policy.fails_closed().then(|| {
                     Err(Misconfiguration {
                         policy: policy.name.clone(),
                         binding: binding.map(|binding| binding.name.clone()),
-                        message: format!("failed to configure {scope}: {message}"),
+                        message: format!("failed to configure {scope}: {error}"),
                     })
                 })
             };
@@ -133,8 +133,12 @@ impl Source {
             ) {
                 (Ok(None), _) => continue,
                 (Ok(Some(found)), Ok(kind)) => (Arc::new(found), kind),
-                (Err(ApiError { message, .. }), _) | (_, Err(message)) => {
-                    selected.extend(misconfigured(None, message));
+                (Err(error), _) => {
+                    selected.extend(misconfigured(None, &error));
+                    continue;
+                }
+                (_, Err(error)) => {
+                    selected.extend(misconfigured(None, &error));
                     continue;
                 }
             };
@@ -144,7 +148,7 @@ impl Source {
                     Ok(Some(_)) => {
                         params::collect(context, param_kind, &binding.spec["paramRef"], request).await
                     }
-                    Err(error) => Err(error.message),
+                    Err(error) => Err(error.into()),
                 };
                 match params {
                     Ok(params) => selected.extend(params.into_iter().map(|params| {
@@ -155,7 +159,7 @@ impl Source {
                             found: Arc::clone(&found),
                         })
                     })),
-                    Err(message) => selected.extend(misconfigured(Some(binding), message)),
+                    Err(error) => selected.extend(misconfigured(Some(binding), &error)),
                 }
             }
         }

@@ -1,20 +1,38 @@
 //! Verification of AdmissionReview responses. The upstream counterparts are `plugin/webhook/request` and
 //! `plugin/webhook/errors`.
 
+use std::sync::Arc;
+
 use apimachinery::json::text;
 use apimachinery::status::{StatusCause, StatusDetails};
 use apimachinery::{ApiError, StatusReason, decode};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
+use crate::webhook_client::WebhookError;
+
 /// The preferred `apiVersion` of reviews.
 pub(super) const V1: &str = "admission.k8s.io/v1";
 
+/// A failed call of an admission webhook, to which its failure policy applies.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum CallError {
+    #[error("failed to call webhook: {0}")]
+    Transport(#[from] WebhookError),
+    #[error("failed to call webhook: {0}")]
+    Json(Arc<serde_json::Error>),
+    #[error("received invalid webhook response: {0}")]
+    InvalidResponse(String),
+    #[error("unsupported patch type {0:?}")]
+    PatchType(String),
+    #[error("received undecodable patch in webhook response: {0}")]
+    UndecodablePatch(String),
+}
+
 /// Returns the `response` of a review, with its `patch` decoded. Only version 1 is checked strictly.
-pub(super) fn verify(body: &[u8], version: &str, uid: &str, is_mutating: bool) -> Result<Value, String> {
-    let (mut review, _) =
-        decode::from_slice(body).map_err(|error| format!("failed to call webhook: {error}"))?;
-    let invalid = |reason: &str| format!("received invalid webhook response: {reason}");
+pub(super) fn verify(body: &[u8], version: &str, uid: &str, is_mutating: bool) -> Result<Value, CallError> {
+    let (mut review, _) = decode::from_slice(body).map_err(|error| CallError::Json(Arc::new(error)))?;
+    let invalid = |reason: &str| CallError::InvalidResponse(reason.to_owned());
     let response = review.get_mut("response").map(Value::take).filter(Value::is_object);
     let mut response = response.ok_or_else(|| invalid("webhook response was absent"))?;
     let patch = text(&response["patch"]).to_owned();
@@ -36,15 +54,14 @@ pub(super) fn verify(body: &[u8], version: &str, uid: &str, is_mutating: bool) -
             (true, false, _) => {
                 return Err(invalid("webhook returned response.patchType but not response.patch"));
             }
-            (true, true, Some(other)) => return Err(format!("unsupported patch type {other:?}")),
+            (true, true, Some(other)) => return Err(CallError::PatchType(other.to_owned())),
             (false, true, _) => return Err(invalid("validating webhook may not return response.patch")),
             (false, false, _) => return Err(invalid("validating webhook may not return response.patchType")),
         }
     }
     response["patch"] = json!([]);
     if is_mutating && !patch.is_empty() && response["allowed"] == true {
-        let undecodable =
-            |reason: String| format!("received undecodable patch in webhook response: {reason}");
+        let undecodable = CallError::UndecodablePatch;
         let bytes = BASE64_STANDARD.decode(patch).map_err(|error| undecodable(error.to_string()))?;
         match decode::from_slice(&bytes).map_err(|error| undecodable(error.to_string()))?.0 {
             Value::Null => {}

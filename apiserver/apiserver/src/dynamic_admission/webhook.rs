@@ -209,7 +209,7 @@ impl Webhook {
         let response = match context.once(digest, exchange).await {
             Ok(response) => response,
             Err(error) if self.fails_open => {
-                tracing::warn!(webhook = self.name, error, "failed calling webhook; failing open");
+                tracing::warn!(webhook = self.name, %error, "failed calling webhook; failing open");
                 context.annotate(format!("failed-open.{key}"), self.name.clone());
                 return Ok(None);
             }
@@ -238,7 +238,7 @@ impl Webhook {
         context: &AdmissionContext<'_>,
         request: &Value,
         is_mutating: bool,
-    ) -> Result<Arc<Value>, String> {
+    ) -> Result<Arc<Value>, review::CallError> {
         let uid = context.server.registry.new_uid();
         let body = {
             let mut review = json!({"kind": "AdmissionReview", "apiVersion": self.review_version});
@@ -246,8 +246,7 @@ impl Webhook {
             review["request"]["uid"] = json!(uid);
             serde_json::to_vec(&review).expect("invariant: a JSON value serializes")
         };
-        let response = context.server.webhook_client.post_json(&self.client, body, self.timeout).await;
-        let response = response.map_err(|error| format!("failed to call webhook: {error}"))?;
+        let response = context.server.webhook_client.post_json(&self.client, body, self.timeout).await?;
         let verify = || review::verify(&response, &self.review_version, &uid, is_mutating).map(Arc::new);
         context.call.account.run(response.len(), async { verify() }).await
     }

@@ -20,7 +20,7 @@ impl TokenAuthenticator for Provider {
         token: &str,
         _: &[String],
         _: Timestamp,
-    ) -> Result<Option<Authenticated>, String> {
+    ) -> Result<Option<Authenticated>, auth::ExternalError> {
         Ok((token == "open-sesame")
             .then(|| Authenticated { user: UserInfo::new("jo", ["dev"]), audiences: Vec::new() }))
     }

@@ -66,6 +66,9 @@ impl AuthnError {
     }
 }
 
+/// The reason for which a [`TokenAuthenticator`] rejects a token. Each has its own error types.
+pub type ExternalError = Box<dyn std::error::Error + Send + Sync>;
+
 /// An authenticator for bearer tokens that the cluster did not issue.
 #[async_trait]
 pub trait TokenAuthenticator: Send + Sync {
@@ -76,7 +79,7 @@ pub trait TokenAuthenticator: Send + Sync {
         token: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<Option<Authenticated>, String>;
+    ) -> Result<Option<Authenticated>, ExternalError>;
 }
 
 /// The chain of authenticators.
@@ -144,7 +147,7 @@ impl Authenticator {
                     return Ok(Authenticated { user: with_group(found.user, AUTHENTICATED), ..found });
                 }
                 Ok(None) => {}
-                Err(reason) => failure = AuthnError::External(reason),
+                Err(reason) => failure = AuthnError::External(reason.to_string()),
             }
         }
         Err(failure)

@@ -4,11 +4,38 @@ use auth::UserInfo;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::expression::Expression;
+use crate::expression::{Expression, ExpressionError};
 
 /// Tolerated clock skew for `nbf`.
 const NOT_BEFORE_LEEWAY_SECONDS: f64 = 300.0;
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+
+/// The reason to reject a correctly signed token.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ClaimError {
+    #[error("token is expired")]
+    Expired,
+    #[error("token is not valid yet")]
+    NotYetValid,
+    #[error("expected audience in {wanted:?} got {found}")]
+    Audience { wanted: Vec<String>, found: Value },
+    #[error("email not verified")]
+    UnverifiedEmail,
+    #[error("empty username is not allowed")]
+    EmptyUsername,
+    #[error("required claim {0} not present in ID token")]
+    Missing(String),
+    #[error("required claim {name} value does not match. Got = {found}, want = {wanted}")]
+    Mismatch { name: String, found: Value, wanted: String },
+    #[error("validation expression '{expression}' failed: {message}")]
+    Validation { expression: String, message: String },
+    #[error("{0:?} must be a string")]
+    NotString(String),
+    #[error("{0:?} must be a string or a list of strings")]
+    NotStrings(String),
+    #[error(transparent)]
+    Expression(#[from] ExpressionError),
+}
 
 /// The origin of a user attribute.
 pub(super) enum Mapping {
@@ -35,30 +62,33 @@ pub(super) struct Rules {
 
 impl Rules {
     /// Returns the user that `claims` describe, or the reason to reject them.
-    pub(super) fn user(&self, claims: &Value, now: Timestamp) -> Result<UserInfo, String> {
+    pub(super) fn user(&self, claims: &Value, now: Timestamp) -> Result<UserInfo, ClaimError> {
         let now = now.as_second() as f64;
         if !claims["exp"].as_f64().is_some_and(|expiry| now <= expiry) {
-            return Err("token is expired".to_owned());
+            return Err(ClaimError::Expired);
         }
         if claims["nbf"].as_f64().is_some_and(|start| now + NOT_BEFORE_LEEWAY_SECONDS < start) {
-            return Err("token is not valid yet".to_owned());
+            return Err(ClaimError::NotYetValid);
         }
         if !strings(&claims["aud"])
             .unwrap_or_default()
             .iter()
             .any(|audience| self.audiences.contains(audience))
         {
-            return Err(format!("expected audience in {:?} got {}", self.audiences, claims["aud"]));
+            return Err(ClaimError::Audience {
+                wanted: self.audiences.clone(),
+                found: claims["aud"].clone(),
+            });
         }
         self.claim_rules.iter().try_for_each(|rule| rule.check(claims))?;
         let uses_email = matches!(&self.username, Mapping::Claim { name, .. } if name == "email");
         if uses_email && claims.get("email_verified").is_some_and(|verified| *verified != true) {
-            return Err("email not verified".to_owned());
+            return Err(ClaimError::UnverifiedEmail);
         }
         let groups = self.groups.as_ref().map(|groups| groups.list(claims)).transpose()?;
         let mut user = UserInfo::new(self.username.text(claims)?, groups.unwrap_or_default());
         if user.name.is_empty() {
-            return Err("empty username is not allowed".to_owned());
+            return Err(ClaimError::EmptyUsername);
         }
         user.uid = self.uid.as_ref().map(|uid| uid.text(claims)).transpose()?.unwrap_or_default();
         if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
@@ -78,18 +108,20 @@ impl Rules {
 }
 
 impl Rule {
-    fn check(&self, subject: &Value) -> Result<(), String> {
+    fn check(&self, subject: &Value) -> Result<(), ClaimError> {
         match self {
             Rule::Claim { name, value } => match subject.get(name) {
-                None => Err(format!("required claim {name} not present in ID token")),
+                None => Err(ClaimError::Missing(name.clone())),
                 Some(found) if found == value => Ok(()),
-                Some(found) => {
-                    Err(format!("required claim {name} value does not match. Got = {found}, want = {value}"))
-                }
+                Some(found) => Err(ClaimError::Mismatch {
+                    name: name.clone(),
+                    found: found.clone(),
+                    wanted: value.clone(),
+                }),
             },
             Rule::Expression { condition, .. } if condition.holds(subject)? => Ok(()),
             Rule::Expression { condition, message } => {
-                Err(format!("validation expression '{}' failed: {message}", condition.source))
+                Err(ClaimError::Validation { expression: condition.source.clone(), message: message.clone() })
             }
         }
     }
@@ -97,25 +129,24 @@ impl Rule {
 
 impl Mapping {
     /// Returns the mapped value, the prefix for it, and the mapping's name for errors.
-    fn resolve(&self, claims: &Value) -> Result<(Value, &str, &str), String> {
+    fn resolve(&self, claims: &Value) -> Result<(Value, &str, &str), ClaimError> {
         Ok(match self {
             Mapping::Claim { name, prefix } => (claims[name].clone(), prefix, name),
             Mapping::Expression(expression) => (expression.evaluate(claims)?, "", &expression.source),
         })
     }
 
-    fn text(&self, claims: &Value) -> Result<String, String> {
+    fn text(&self, claims: &Value) -> Result<String, ClaimError> {
         let (value, prefix, name) = self.resolve(claims)?;
         value
             .as_str()
             .map(|text| format!("{prefix}{text}"))
-            .ok_or_else(|| format!("{name:?} must be a string"))
+            .ok_or_else(|| ClaimError::NotString(name.to_owned()))
     }
 
-    fn list(&self, claims: &Value) -> Result<Vec<String>, String> {
+    fn list(&self, claims: &Value) -> Result<Vec<String>, ClaimError> {
         let (value, prefix, name) = self.resolve(claims)?;
-        let values =
-            strings(&value).ok_or_else(|| format!("{name:?} must be a string or a list of strings"))?;
+        let values = strings(&value).ok_or_else(|| ClaimError::NotStrings(name.to_owned()))?;
         Ok(values.iter().filter(|text| !text.is_empty()).map(|text| format!("{prefix}{text}")).collect())
     }
 }

@@ -9,7 +9,8 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use parking_lot::RwLock;
 use serde_json::Value;
 
-use crate::endpoint::Endpoint;
+use crate::config::ConfigError;
+use crate::endpoint::{CallError, Endpoint};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Seconds before keys are fetched again for a token that they do not verify, after a success and after a failure.
@@ -18,6 +19,34 @@ const RETRY_SECONDS: i64 = 10;
 /// Seconds after which keys are fetched again in any case, so that a withdrawn key stops working.
 const MAX_AGE_SECONDS: i64 = 600;
 const KEYS_MAX: usize = 64;
+
+/// The reason for which a token's signature is not accepted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SignatureError {
+    #[error("malformed jwt: {0}")]
+    Malformed(#[from] jsonwebtoken::errors::Error),
+    #[error("id token signed with unsupported algorithm {0:?}")]
+    Algorithm(Algorithm),
+    #[error("failed to verify signature")]
+    Invalid,
+    /// No known key verifies it, and the latest attempt to fetch others failed.
+    #[error("{0}")]
+    Fetch(Arc<FetchError>),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FetchError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error("the discovery document names the issuer {0}")]
+    OtherIssuer(Value),
+    #[error("the discovery document has no https jwks_uri")]
+    NoKeySet,
+    #[error("the key set has no keys")]
+    NoKeys,
+}
 
 /// Where an issuer's keys come from.
 #[derive(PartialEq, Eq)]
@@ -38,7 +67,7 @@ struct Key {
 struct Fetched {
     keys: Arc<[Key]>,
     attempted: Option<Timestamp>,
-    error: Option<String>,
+    error: Option<Arc<FetchError>>,
 }
 
 impl Fetched {
@@ -73,12 +102,12 @@ impl KeySet {
     }
 
     /// Verifies the signature of a compact JWS.
-    pub(super) async fn verify(&self, token: &str, now: Timestamp) -> Result<(), String> {
-        let header = jsonwebtoken::decode_header(token).map_err(|error| format!("malformed jwt: {error}"))?;
+    pub(super) async fn verify(&self, token: &str, now: Timestamp) -> Result<(), SignatureError> {
+        let header = jsonwebtoken::decode_header(token)?;
         if !self.algorithms.contains(&header.alg) {
-            return Err(format!("id token signed with unsupported algorithm {:?}", header.alg));
+            return Err(SignatureError::Algorithm(header.alg));
         }
-        let (message, signature) = token.rsplit_once('.').ok_or("malformed jwt")?;
+        let (message, signature) = token.rsplit_once('.').ok_or(SignatureError::Invalid)?;
         let is_signed = || {
             let keys = Arc::clone(&self.fetched.read().keys);
             keys.iter().filter(|key| header.kid.is_none() || key.id == header.kid).any(
@@ -102,7 +131,7 @@ impl KeySet {
         if is_signed() {
             return Ok(());
         }
-        Err(self.fetched.read().error.clone().unwrap_or_else(|| "failed to verify signature".to_owned()))
+        Err(self.fetched.read().error.clone().map_or(SignatureError::Invalid, SignatureError::Fetch))
     }
 
     /// Fetches the keys unless that was attempted recently. The previous keys survive a failure.
@@ -119,35 +148,35 @@ impl KeySet {
         let (keys, error) = match self.fetch().await {
             Ok(keys) => (keys, None),
             Err(error) => {
-                tracing::warn!(issuer = self.issuer(), error, "failed to fetch OIDC signing keys");
-                (last.keys, Some(error))
+                tracing::warn!(issuer = self.issuer(), %error, "failed to fetch OIDC signing keys");
+                (last.keys, Some(Arc::new(error)))
             }
         };
         *self.fetched.write() = Fetched { keys, attempted: Some(now), error };
     }
 
-    async fn fetch(&self) -> Result<Arc<[Key]>, String> {
+    async fn fetch(&self) -> Result<Arc<[Key]>, FetchError> {
         let discovery = self.get(self.source.discovery.clone()).await?;
         if discovery["issuer"] != *self.issuer() {
-            return Err(format!("the discovery document names the issuer {}", discovery["issuer"]));
+            return Err(FetchError::OtherIssuer(discovery["issuer"].clone()));
         }
         let url = discovery["jwks_uri"]
             .as_str()
             .filter(|url| url.starts_with("https://"))
             .and_then(|url| url.parse().ok());
-        let set = self.get(url.ok_or("the discovery document has no https jwks_uri")?).await?;
+        let set = self.get(url.ok_or(FetchError::NoKeySet)?).await?;
         Ok(set["keys"]
             .as_array()
-            .ok_or("the key set has no keys")?
+            .ok_or(FetchError::NoKeys)?
             .iter()
             .filter_map(signing_key)
             .take(KEYS_MAX)
             .collect())
     }
 
-    async fn get(&self, url: Uri) -> Result<Value, String> {
-        let endpoint = Endpoint::new(url, &self.source.authorities).map_err(|error| error.to_string())?;
-        endpoint.call(None, FETCH_TIMEOUT).await
+    async fn get(&self, url: Uri) -> Result<Value, FetchError> {
+        let endpoint = Endpoint::new(url, &self.source.authorities)?;
+        Ok(endpoint.call(None, FETCH_TIMEOUT).await?)
     }
 }
 

@@ -72,7 +72,11 @@ fn by_subject(server: &Server, url: &str, prefix: &str) -> Value {
 }
 
 async fn user(oidc: &Oidc, token: &str, seconds: i64) -> Result<Option<UserInfo>, String> {
-    Ok(oidc.authenticate(token, &[], at(seconds)).await?.map(|found| found.user))
+    Ok(oidc
+        .authenticate(token, &[], at(seconds))
+        .await
+        .map_err(|error| error.to_string())?
+        .map(|found| found.user))
 }
 
 #[tokio::test]
@@ -96,8 +100,11 @@ async fn flags_accept_dex_tokens_and_reject_forgeries() {
         user(&oidc, &token, 0).await,
         Ok(Some(UserInfo::new("jo@example.com", ["dex:dev", "dex:ops"])))
     );
-    assert_eq!(oidc.authenticate(&token, &["vault".to_owned()], at(0)).await, Ok(None));
-    assert_eq!(user(&oidc, &signer.sign(&with(&claims, "iss", json!("https://other"))), 0).await, Ok(None));
+    assert_eq!(oidc.authenticate(&token, &["vault".to_owned()], at(0)).await.ok(), Some(None));
+    assert_eq!(
+        user(&oidc, &signer.sign(&with(&claims, "iss", json!("https://other"))), 0).await.ok(),
+        Some(None)
+    );
 
     let payload = URL_SAFE_NO_PAD.encode(with(&claims, "email", json!("root@example.com")).to_string());
     let parts: Vec<&str> = token.split('.').collect();

@@ -52,9 +52,9 @@ async fn token_reviews_are_cached_and_failures_are_not() {
     }
     assert_eq!(server.requests().len(), 2);
     assert_eq!(server.requests()[1]["spec"]["token"], "t");
-    assert_eq!(webhook.authenticate("t", &["vault".to_owned()], at(0)).await, Ok(None));
+    assert_eq!(webhook.authenticate("t", &["vault".to_owned()], at(0)).await.ok(), Some(None));
     server.set("/review", json!({"status": {"authenticated": false, "user": {"username": "jo"}}}));
-    assert_eq!(webhook.authenticate("t", &[], at(60)).await, Ok(None));
+    assert_eq!(webhook.authenticate("t", &[], at(60)).await.ok(), Some(None));
 }
 
 #[tokio::test]

@@ -16,27 +16,39 @@ const SAME_AS_V1: [&str; 6] = [
     "storage.k8s.io/v1beta1",
 ];
 
-/// Returns the reason for skipping an object of an unknown version.
-pub(super) fn unsupported(api_version: &str, kind: &str) -> String {
-    format!(
+/// The reason for which a stored value is not imported.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ImportError {
+    #[error("the value is neither JSON nor protobuf")]
+    UnknownEncoding,
+    #[error("the value is not a Kubernetes object")]
+    NotAnObject,
+    #[error("the object has no spec")]
+    NoSpec,
+    #[error(
         "{kind} is stored as {api_version}, which is not supported; rewrite it with a newer kube-apiserver"
-    )
+    )]
+    UnsupportedVersion { kind: String, api_version: String },
+    #[error(transparent)]
+    Protobuf(#[from] ProtobufError),
+    #[error(transparent)]
+    Conversion(#[from] kinds::ConversionError),
 }
 
 /// Decodes a JSON or protobuf value into an object with `apiVersion` and `kind`.
-pub(super) fn decode(value: &[u8]) -> Result<Value, String> {
+pub(super) fn decode(value: &[u8]) -> Result<Value, ImportError> {
     let mut object = match value.starts_with(b"k8s\0") {
         true => decode_protobuf(value)?,
-        false => serde_json::from_slice(value).map_err(|_| "the value is neither JSON nor protobuf")?,
+        false => serde_json::from_slice(value).map_err(|_| ImportError::UnknownEncoding)?,
     };
     if object::name(&object).is_empty() || object::api_version(&object).is_empty() {
-        return Err("the value is not a Kubernetes object".to_owned());
+        return Err(ImportError::NotAnObject);
     }
     if let Some(v1) = same_as(object::api_version(&object)) {
         object["apiVersion"] = json!(v1);
     } else if object["apiVersion"] == "apiextensions.k8s.io/v1beta1" {
         object["apiVersion"] = json!("apiextensions.k8s.io/v1");
-        upgrade_definition(object["spec"].as_object_mut().ok_or("the object has no spec")?);
+        upgrade_definition(object["spec"].as_object_mut().ok_or(ImportError::NoSpec)?);
     }
     Ok(object)
 }
@@ -46,19 +58,19 @@ fn same_as(api_version: &str) -> Option<String> {
     Some(format!("{group}/v1"))
 }
 
-fn decode_protobuf(value: &[u8]) -> Result<Value, String> {
+fn decode_protobuf(value: &[u8]) -> Result<Value, ImportError> {
     let decode = |value: &[u8]| kinds::protobuf::messages().decode(value, &GroupVersionKind::new("", "", ""));
     let decoded = match decode(value) {
         // Ingress is the one message in these versions that changed.
         Err(ProtobufError::NotRegistered { kind, api_version }) if kind != "Ingress" => {
-            let v1 = same_as(&api_version).ok_or_else(|| unsupported(&api_version, &kind))?;
+            let v1 = same_as(&api_version).ok_or(ImportError::UnsupportedVersion { kind, api_version })?;
             // The last occurrence of a field wins, so this replaces the `apiVersion` of the envelope.
             let length = v1.len() as u8;
             decode(&[value, &[0x0a, length + 2, 0x0a, length], v1.as_bytes()].concat())
         }
         decoded => decoded,
     };
-    decoded.map_err(|error| error.to_string())
+    Ok(decoded?)
 }
 
 /// Returns the IPv4 CIDR of a `RangeAllocation`. That kind is not in the API, so the message table lacks it; its

@@ -14,6 +14,21 @@ use super::{MUTATING_POLICIES, VALIDATING_POLICIES};
 use crate::dynamic_admission::GROUP;
 use crate::dynamic_admission::context::AdmissionContext;
 
+/// The reason for which the parameters of a policy cannot be determined.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParamError {
+    #[error("failed to find resource referenced by paramKind: '{group}/{version}, Kind={kind}'")]
+    UnknownKind { group: String, version: String, kind: String },
+    #[error("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")]
+    NoNamespace,
+    #[error("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")]
+    UnexpectedNamespace,
+    #[error("no params found for policy binding with `Deny` parameterNotFoundAction")]
+    NotFound,
+    #[error(transparent)]
+    Read(#[from] ApiError),
+}
+
 /// Returns the group and the version of a `paramKind`.
 fn group_version(param_kind: &Value) -> (&str, &str) {
     let api_version = text(&param_kind["apiVersion"]);
@@ -21,11 +36,14 @@ fn group_version(param_kind: &Value) -> (&str, &str) {
 }
 
 /// Resolves the `paramKind` of a policy, if it has one.
-pub(super) fn kind<'c>(catalog: &'c Catalog, spec: &Value) -> Result<Option<&'c Arc<Kind>>, String> {
+pub(super) fn kind<'c>(catalog: &'c Catalog, spec: &Value) -> Result<Option<&'c Arc<Kind>>, ParamError> {
     let Some(param_kind) = spec.get("paramKind").filter(|kind| !kind.is_null()) else { return Ok(None) };
     let ((group, version), kind) = (group_version(param_kind), text(&param_kind["kind"]));
-    let unknown =
-        || format!("failed to find resource referenced by paramKind: '{group}/{version}, Kind={kind}'");
+    let unknown = || ParamError::UnknownKind {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        kind: kind.to_owned(),
+    };
     catalog.kind(group, version, kind).map(Some).ok_or_else(unknown)
 }
 
@@ -35,24 +53,17 @@ pub(super) async fn collect(
     kind: Option<&Arc<Kind>>,
     reference: &Value,
     request: &AdmissionRequest,
-) -> Result<Vec<Option<Arc<Value>>>, String> {
+) -> Result<Vec<Option<Arc<Value>>>, ParamError> {
     let Some(kind) = kind.filter(|_| !reference.is_null()) else { return Ok(vec![None]) };
     let namespace = match (kind.namespaced(), text(&reference["namespace"])) {
-        (true, "") if request.namespace.is_empty() => {
-            return Err(
-                "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources"
-                    .into(),
-            );
-        }
+        (true, "") if request.namespace.is_empty() => return Err(ParamError::NoNamespace),
         (true, "") => request.namespace.as_str(),
         (true, namespace) | (false, namespace @ "") => namespace,
-        (false, _) => {
-            return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".into());
-        }
+        (false, _) => return Err(ParamError::UnexpectedNamespace),
     };
-    let found = read(context, kind, namespace, reference).await.map_err(|error| error.message)?;
+    let found = read(context, kind, namespace, reference).await?;
     if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
-        return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
+        return Err(ParamError::NotFound);
     }
     Ok(found.into_iter().map(Some).collect())
 }
