@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use apimachinery::{ApiError, GroupResource, GroupVersion};
+use component_base::Task;
 use parking_lot::RwLock;
-use registry::{Registry, keys};
+use registry::{Registry, follow, keys};
 use serde_json::Value;
-use store_api::{Watch, WatchRequest};
 
 pub use self::authentication_trust::FrontProxy;
 pub(crate) use self::remote::Remote;
@@ -96,23 +96,13 @@ impl Aggregator {
     }
 
     /// Follows the APIServices until the future is dropped.
-    pub(crate) async fn run(&self) {
-        let range = keys::collection_range(&GroupResource::new(API_SERVICES.0, API_SERVICES.1), "");
-        let mut watch: Option<Watch> = None;
+    pub(crate) async fn run(&self, task: Task) {
+        let prefix = keys::resource_prefix(&GroupResource::new(API_SERVICES.0, API_SERVICES.1));
+        let mut follower = follow(self.registry.store(), vec![prefix], task);
         loop {
-            if watch.is_none() {
-                watch = self.registry.store().watch(WatchRequest { range: range.clone(), start: None }).ok();
-            }
+            let _ = tokio::time::timeout(RESYNC_INTERVAL, follower.changed()).await;
             if let Err(error) = self.sync().await {
                 tracing::debug!(%error, "failed to sync APIServices");
-            }
-            let change = match &mut watch {
-                Some(watch) => tokio::time::timeout(RESYNC_INTERVAL, watch.next()).await.ok(),
-                None => None,
-            };
-            if watch.is_none() || matches!(change, Some(Err(_))) {
-                watch = None;
-                tokio::time::sleep(RESYNC_INTERVAL).await;
             }
         }
     }

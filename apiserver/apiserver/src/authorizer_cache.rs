@@ -1,22 +1,28 @@
-//! Keeps the RBAC and node authorizers in sync with the store by watching the resources they depend on.
+//! Keeps the RBAC and node authorizers in sync with the store by following the resources they depend on.
 //! Upstream uses informers for this.
 
-use std::time::Duration;
-
+use apimachinery::GroupResource;
 use auth::Authorizer;
-use futures::stream::{SelectAll, StreamExt};
+use component_base::Task;
 use parking_lot::{RwLock, RwLockReadGuard};
-use registry::{Registry, codec, keys};
-use store_api::{Event, EventKind, Range, Revision, Watch, WatchError, WatchItem, WatchRequest};
+use registry::{Followed, Registry, codec, follow, keys};
+use serde_json::Value;
+use store_api::{Event, EventKind, KeyValue};
 use tokio_util::sync::CancellationToken;
-
-/// Delay before the authorizer is rebuilt after a watch fails.
-const RETRY: Duration = Duration::from_millis(200);
 
 /// The shared authorizer. Every request reads it, and only [`AuthorizerCache::run`] updates it.
 #[derive(Debug, Default)]
 pub(crate) struct AuthorizerCache {
     authorizer: RwLock<Authorizer>,
+    /// Canceled when the first list is complete or has failed.
+    listed: CancellationToken,
+}
+
+/// One of [`Authorizer::SOURCES`].
+struct Source {
+    group: &'static str,
+    resource: &'static str,
+    prefix: String,
 }
 
 impl AuthorizerCache {
@@ -25,102 +31,84 @@ impl AuthorizerCache {
         self.authorizer.read()
     }
 
-    /// Rebuilds the authorizer from local state and returns the revision at which each source was read.
-    pub(crate) fn load(&self, registry: &Registry) -> Vec<Revision> {
-        let mut fresh = Authorizer::new();
-        let mut revisions = Vec::new();
-        for (group, resource) in Authorizer::SOURCES {
-            let source = apimachinery::GroupResource::new(group, resource);
-            let range = Range::now(keys::collection_range(&source, ""));
-            let Ok(result) = registry.store().range_local(&range) else {
-                revisions.push(registry.store().revision());
-                continue;
-            };
-            for kv in &result.kvs {
-                if let Ok(object) = codec::decode(&kv.value) {
-                    fresh.upsert(group, resource, &object);
-                }
-            }
-            revisions.push(result.revision);
-        }
-        *self.authorizer.write() = fresh;
-        revisions
+    /// Waits until [`AuthorizerCache::run`] has loaded the stored objects, or has failed to.
+    pub(crate) async fn first_list(&self) {
+        self.listed.cancelled().await;
     }
 
-    fn apply(&self, group: &str, resource: &str, events: &[Event]) {
-        let source = apimachinery::GroupResource::new(group, resource);
+    /// Follows the store until the future is dropped. A new list replaces the authorizer only once it is complete.
+    pub(crate) async fn run(&self, registry: &Registry, task: Task) {
+        let mut first_list = Some(self.listed.clone().drop_guard());
+        let sources = Authorizer::SOURCES.map(|(group, resource)| Source {
+            group,
+            resource,
+            prefix: keys::resource_prefix(&GroupResource::new(group, resource)),
+        });
+        let mut follower =
+            follow(registry.store(), sources.iter().map(|source| source.prefix.clone()).collect(), task);
+        let mut building = Authorizer::new();
+        loop {
+            match follower.next().await {
+                Followed::Page { kvs, is_last, .. } => {
+                    for kv in &kvs {
+                        if let Some(source) = source_of(&sources, kv)
+                            && let Some(object) = decode(kv)
+                        {
+                            building.upsert(source.group, source.resource, &object);
+                        }
+                    }
+                    if !is_last {
+                        continue;
+                    }
+                    std::mem::swap(&mut *self.authorizer.write(), &mut building);
+                    building = Authorizer::new();
+                }
+                Followed::Changes { events, .. } => self.apply(&sources, &events),
+                Followed::Interrupted => building = Authorizer::new(),
+            }
+            drop(first_list.take());
+        }
+    }
+
+    fn apply(&self, sources: &[Source], events: &[Event]) {
         // Decode before taking the write lock, which blocks all requests.
         let mut changes = Vec::new();
-        for event in events {
-            let Some((namespace, name)) = keys::parse_object_key(&source, &event.kv.key) else { continue };
-            let (kv, before) = (&event.kv, event.prev.as_deref());
-            if event.kind == EventKind::Delete {
-                changes.push((namespace, name, None));
-            } else if before.is_none_or(|old| Authorizer::concerns(group, resource, &old.value, &kv.value)) {
-                match codec::decode(&kv.value) {
-                    Ok(object) => changes.push((namespace, name, Some(object))),
-                    Err(error) => {
-                        tracing::error!(resource, namespace, name, %error, "failed to decode stored object")
-                    }
-                }
+        for Event { kind, kv, prev, .. } in events {
+            let Some(source) = source_of(sources, kv) else { continue };
+            let Some((namespace, name)) = keys::split_object_key(&source.prefix, &kv.key) else { continue };
+            let concerns =
+                |old: &KeyValue| Authorizer::concerns(source.group, source.resource, &old.value, &kv.value);
+            if *kind == EventKind::Delete {
+                changes.push((source, namespace, name, None));
+            } else if prev.as_deref().is_none_or(concerns)
+                && let Some(object) = decode(kv)
+            {
+                changes.push((source, namespace, name, Some(object)));
             }
         }
         if changes.is_empty() {
             return;
         }
         let mut authorizer = self.authorizer.write();
-        for (namespace, name, object) in &changes {
+        for (source, namespace, name, object) in &changes {
             match object {
-                Some(object) => authorizer.upsert(group, resource, object),
-                None => authorizer.remove(group, resource, namespace, name),
-            }
-        }
-    }
-
-    /// Applies changes from the store until `stop` is canceled. If a watch fails, for example because its
-    /// revision was compacted while this member was unreachable, the authorizer is rebuilt.
-    pub(crate) async fn run(&self, registry: &Registry, stop: &CancellationToken) {
-        loop {
-            let revisions = self.load(registry);
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.watch_from(registry, &revisions) => {}
-            }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(RETRY) => {}
-            }
-        }
-    }
-
-    async fn watch_from(&self, registry: &Registry, revisions: &[Revision]) {
-        let mut sources = SelectAll::new();
-        for ((group, resource), revision) in Authorizer::SOURCES.into_iter().zip(revisions) {
-            let range = keys::collection_range(&apimachinery::GroupResource::new(group, resource), "");
-            match registry.store().watch(WatchRequest { range, start: Some(revision.next()) }) {
-                Ok(watch) => sources.push(items(watch).map(move |item| (group, resource, item)).boxed()),
-                Err(error) => {
-                    tracing::info!(%error, resource, "failed to start authorizer watch; rebuilding");
-                    return;
-                }
-            }
-        }
-        while let Some((group, resource, item)) = sources.next().await {
-            match item {
-                Ok(WatchItem::Events { events, .. }) => self.apply(group, resource, &events),
-                Ok(WatchItem::Progress(_)) => {}
-                Err(error) => {
-                    tracing::info!(%error, resource, "authorizer watch failed; rebuilding");
-                    return;
-                }
+                Some(object) => authorizer.upsert(source.group, source.resource, object),
+                None => authorizer.remove(source.group, source.resource, namespace, name),
             }
         }
     }
 }
 
-fn items(watch: Watch) -> impl futures::Stream<Item = Result<WatchItem, WatchError>> + Send {
-    futures::stream::unfold(watch, |mut watch| async move {
-        let item = watch.next().await;
-        Some((item, watch))
-    })
+fn source_of<'a>(sources: &'a [Source], kv: &KeyValue) -> Option<&'a Source> {
+    sources.iter().find(|source| kv.key.starts_with(source.prefix.as_bytes()))
+}
+
+fn decode(kv: &KeyValue) -> Option<Value> {
+    match codec::decode(&kv.value) {
+        Ok(object) => Some(object),
+        Err(error) => {
+            tracing::error!(key = %String::from_utf8_lossy(&kv.key), %error, "failed to decode stored object");
+            None
+        }
+    }
 }

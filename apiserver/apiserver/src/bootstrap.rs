@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use apimachinery::ApiError;
-use component_base::Backoff;
+use component_base::{Backoff, Task};
 use registry::Registry;
 use registry::bootstrap::flow_control::{self, Configuration};
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ const FLOW_DEFAULTS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Creates the bootstrap objects, retrying until it succeeds, then recreates the essential ones whenever they
 /// are deleted. Runs until it is dropped.
-pub(crate) async fn run(server: &ServerState) {
+pub(crate) async fn run(server: &ServerState, task: Task) {
     let mut backoff = BOOTSTRAP_RETRY;
     while let Err(error) = Box::pin(create_objects(server)).await {
         if error.code == 504 {
@@ -31,9 +31,8 @@ pub(crate) async fn run(server: &ServerState) {
         }
         backoff.wait().await;
     }
-    server.flow_control.reload(&server.registry, &mut Configuration::default());
     server.readiness.mark_bootstrapped();
-    futures::future::join(restore(server), maintain_flow_control(&server.registry)).await;
+    futures::future::join(restore(server), maintain_flow_control(&server.registry, task)).await;
 }
 
 async fn create_objects(server: &ServerState) -> Result<(), ApiError> {
@@ -44,7 +43,8 @@ async fn create_objects(server: &ServerState) -> Result<(), ApiError> {
         admission::system_priority_classes(),
     )
     .await?;
-    server.aggregator.bootstrap().await
+    server.aggregator.bootstrap().await?;
+    server.flow_control.reload(&server.registry)
 }
 
 async fn restore(server: &ServerState) {
@@ -57,24 +57,21 @@ async fn restore(server: &ServerState) {
 }
 
 /// Restores the default flow control objects, and updates the `Dangling` conditions after each change.
-async fn maintain_flow_control(registry: &Registry) {
-    let (mut ensured, mut seen) = (Instant::now(), Configuration::default());
+async fn maintain_flow_control(registry: &Registry, task: Task) {
+    let (mut follower, mut ensure_at) =
+        (Configuration::follow(registry, task), Instant::now() + FLOW_DEFAULTS_INTERVAL);
     loop {
         tokio::time::sleep(RESTORE_INTERVAL).await;
         let pass = async {
-            if ensured.elapsed() >= FLOW_DEFAULTS_INTERVAL {
-                ensured = Instant::now();
+            if Instant::now() >= ensure_at {
+                ensure_at = Instant::now() + FLOW_DEFAULTS_INTERVAL;
                 flow_control::ensure_defaults(registry).await?;
             }
-            let stored = Configuration::read(registry)?;
-            if stored != seen {
-                flow_control::update_conditions(registry, &stored).await?;
-                seen = stored;
-            }
-            Ok::<(), ApiError>(())
+            flow_control::update_conditions(registry, &Configuration::read(registry)?).await
         };
-        if let Err(error) = pass.await {
-            tracing::debug!(%error, "failed to update flow control objects");
+        match pass.await {
+            Ok(()) => drop(tokio::time::timeout_at(ensure_at, follower.changed()).await),
+            Err(error) => tracing::debug!(%error, "failed to update flow control objects"),
         }
     }
 }

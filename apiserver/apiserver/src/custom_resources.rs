@@ -13,20 +13,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::{ApiError, GroupResource, object};
+use component_base::Task;
 use kinds::custom_resource::{self, CLEANUP_FINALIZER, DefinedKinds, condition_status, definitions_resource};
 use kinds::{Catalog, Kind, SharedCatalog};
 use parking_lot::RwLock;
 use registry::{Registry, codec, keys, store_errors};
 use serde_json::Value;
-use store_api::{Consistency, KeyRange, KeyValue, Range, Revision, WatchRequest};
+use store_api::{Consistency, KeyRange, KeyValue, Range, Revision};
 use tokio::sync::{Mutex, Notify};
 
 use crate::quorum::QuorumMonitor;
 use crate::request::call::ApiCall;
 use crate::webhook_client::WebhookClient;
 
-/// Delay before a failed watch is restarted.
-const RETRY: Duration = Duration::from_millis(200);
 /// Maximum time that a request for an unknown resource waits for this member to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for discovery, which then falls back to local state so that it works without a quorum.
@@ -64,19 +63,19 @@ impl CustomResources {
     }
 
     /// Loads, follows, establishes and finalizes the CRDs until the future is dropped.
-    pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(follow(&self), controller::run(&self));
+    pub(crate) async fn run(self: Arc<Self>, task: Task) {
+        tokio::join!(follow(&self, task), controller::run(&self));
     }
 }
 
-async fn follow(state: &Arc<CustomResources>) {
+async fn follow(state: &Arc<CustomResources>, task: Task) {
+    let prefix = keys::resource_prefix(&definitions_resource());
+    let mut follower = registry::follow(state.registry.store(), vec![prefix], task);
     loop {
-        let range = keys::collection_range(&definitions_resource(), "");
-        let start = Some(state.registry.store().revision().next());
-        if let Ok(mut watch) = state.registry.store().watch(WatchRequest { range, start }) {
-            while sync(state).await.is_ok() && watch.next().await.is_ok() {}
+        follower.changed().await;
+        if let Err(error) = sync(state).await {
+            follower.restart(&error);
         }
-        tokio::time::sleep(RETRY).await;
     }
 }
 

@@ -19,8 +19,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::object;
+use apimachinery::{ApiError, object};
 use auth::UserInfo;
+use component_base::Task;
 use kinds::flow_control_defaults as defaults;
 use parking_lot::RwLock;
 use registry::Registry;
@@ -38,7 +39,7 @@ use crate::request::info::RequestInfo;
 
 /// The seats that the priority levels share: the sum of upstream's two default in-flight limits.
 const SERVER_SEATS: u64 = 600;
-/// Interval at which the configuration is reloaded and seats are redistributed.
+/// Interval at which seats are redistributed.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// A FlowSchema and the priority level that it refers to.
@@ -83,23 +84,23 @@ impl FlowControl {
     }
 
     /// Follows the stored configuration and the demand for seats. Never returns.
-    pub(crate) async fn run(&self, registry: &Registry) {
-        let mut applied = Configuration::default();
+    pub(crate) async fn run(&self, registry: &Registry, task: Task) {
+        let mut follower = Configuration::follow(registry, task);
         loop {
-            self.reload(registry, &mut applied);
+            if tokio::time::timeout(PERIOD, follower.changed()).await.is_ok()
+                && let Err(error) = self.reload(registry)
+            {
+                follower.restart(&error);
+            }
             self.redistribute();
-            tokio::time::sleep(PERIOD).await;
         }
     }
 
-    /// Applies the stored configuration if it differs from `applied`.
-    pub(crate) fn reload(&self, registry: &Registry, applied: &mut Configuration) {
-        if let Ok(stored) = Configuration::read(registry)
-            && stored != *applied
-        {
-            self.configure(stored.schemas(), stored.levels());
-            *applied = stored;
-        }
+    /// Applies the stored configuration.
+    pub(crate) fn reload(&self, registry: &Registry) -> Result<(), ApiError> {
+        let stored = Configuration::read(registry)?;
+        self.configure(stored.schemas(), stored.levels());
+        Ok(())
     }
 
     /// Replaces the configuration. A removed level still serves the requests that it has.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component_base::{Impact, Job};
+use component_base::{Impact, Job, Task};
 use futures::future::BoxFuture;
 
 use crate::bootstrap;
@@ -14,21 +14,25 @@ const REMEDY: &str = "check the host's CPU load, and restart this master if the 
 
 /// Starts all jobs. Those without which requests would be judged by stale rules are required for readiness.
 pub(crate) fn start(server: &Arc<ServerState>) {
-    let spawn = |name, impact, run: for<'a> fn(&'a Arc<ServerState>) -> BoxFuture<'a, ()>| {
+    let spawn = |name, impact, run: for<'a> fn(&'a Arc<ServerState>, Task) -> BoxFuture<'a, ()>| {
         let shared = Arc::clone(server);
-        server.tasks.jobs.spawn(Job::new(name, impact, REMEDY), move |_| {
+        server.tasks.jobs.spawn(Job::new(name, impact, REMEDY), move |task| {
             let server = Arc::clone(&shared);
-            async move { run(&server).await }
+            async move { run(&server, task).await }
         });
     };
-    spawn("authorizer", Impact::Unready, |server| {
-        Box::pin(server.authorizer.built_in.run(&server.registry, &server.tasks.stop))
+    spawn("authorizer", Impact::Unready, |server, task| {
+        Box::pin(server.authorizer.built_in.run(&server.registry, task))
     });
-    spawn("custom-resources", Impact::Unready, |server| Box::pin(Arc::clone(&server.custom_resources).run()));
-    spawn("quorum-monitor", Impact::Degraded, |server| Box::pin(server.quorum.run(&server.store)));
-    spawn("flow-control", Impact::Degraded, |server| Box::pin(server.flow_control.run(&server.registry)));
-    spawn("encoding-cache", Impact::Warning, |server| Box::pin(server.encodings.expire()));
-    spawn("aggregator", Impact::Degraded, |server| Box::pin(server.aggregator.run()));
-    spawn("policy-type-checks", Impact::Warning, |server| Box::pin(check_types(&server.registry)));
-    spawn("bootstrap", Impact::Degraded, |server| Box::pin(bootstrap::run(server)));
+    spawn("custom-resources", Impact::Unready, |server, task| {
+        Box::pin(Arc::clone(&server.custom_resources).run(task))
+    });
+    spawn("quorum-monitor", Impact::Degraded, |server, _| Box::pin(server.quorum.run(&server.store)));
+    spawn("flow-control", Impact::Degraded, |server, task| {
+        Box::pin(server.flow_control.run(&server.registry, task))
+    });
+    spawn("encoding-cache", Impact::Warning, |server, _| Box::pin(server.encodings.expire()));
+    spawn("aggregator", Impact::Degraded, |server, task| Box::pin(server.aggregator.run(task)));
+    spawn("policy-type-checks", Impact::Warning, |server, _| Box::pin(check_types(&server.registry)));
+    spawn("bootstrap", Impact::Degraded, |server, task| Box::pin(bootstrap::run(server, task)));
 }

@@ -133,7 +133,8 @@ impl ApiServer {
 
         let metrics = Arc::new(Metrics::new().with_store(config.store.clone()).with_health(&config.health));
         let registry =
-            Registry::new(config.store.clone(), config.kinds, config.environment, config.service_ranges);
+            Registry::new(config.store.clone(), config.kinds, config.environment, config.service_ranges)
+                .with_health(&config.health);
         let observer = Arc::clone(&metrics);
         registry.observe_commits(move |verb, duration| observer.observe_commit(verb, duration));
         let registry = Arc::new(registry);
@@ -178,8 +179,8 @@ impl ApiServer {
             store: config.store,
             registry,
         });
-        server.authorizer.built_in.load(&server.registry);
         jobs::start(&server);
+        server.authorizer.built_in.first_list().await;
         let mut backends = Backends::new(CatalogBackend::new(resources::builtin()));
         backends.register(metrics_api::group_version(), MetricsBackend::default());
         backends.register(pod_peers::group_version(), PodPeersBackend);

@@ -64,7 +64,7 @@ pub fn parse_object_key<'a>(resource: &GroupResource, key: &'a [u8]) -> Option<(
 }
 
 /// Like [`parse_object_key`], given the resource's prefix.
-pub(crate) fn split_object_key<'a>(prefix: &str, key: &'a [u8]) -> Option<(&'a str, &'a str)> {
+pub fn split_object_key<'a>(prefix: &str, key: &'a [u8]) -> Option<(&'a str, &'a str)> {
     let rest = key.strip_prefix(prefix.as_bytes())?;
     let rest = std::str::from_utf8(rest).ok()?;
     Some(rest.split_once('/').unwrap_or(("", rest)))

@@ -34,7 +34,7 @@ mod delete;
 mod deletion;
 pub mod encryption;
 pub mod environment;
-
+mod follow;
 mod history;
 mod hooks;
 pub mod keys;
@@ -58,6 +58,7 @@ pub use codec::StoredObject;
 pub use convert::{decode, decode_all};
 pub use delete::Deleted;
 pub use environment::{Environment, SystemEnvironment};
+pub use follow::{Followed, Follower, follow};
 pub use history::AsOf;
 pub use list::ListPage;
 pub use options::{DeleteOptions, ListOptions, Propagation, ReadAt, WatchFrom, WatchOptions};

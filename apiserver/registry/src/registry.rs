@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use apimachinery::patch::apply::{Writer, track_create, track_update};
 use apimachinery::{ApiError, StatusReason, time, weight};
+use component_base::Health;
 use jiff::Timestamp;
 use kinds::{Kind, SharedCatalog};
 use serde_json::Value;
@@ -113,10 +114,15 @@ impl Registry {
             hooks: resources::builtin_hooks(service_ranges.clone()),
             service_ranges,
             attribute_cache: Arc::default(),
-            selector_indexes: SelectorIndexes::default(),
+            selector_indexes: SelectorIndexes::new(Health::default()),
             commit_observer: OnceLock::new(),
             ttl_leases: TtlLeases::default(),
         }
+    }
+
+    /// Lists the registry's background jobs in `health`.
+    pub fn with_health(self, health: &Health) -> Registry {
+        Registry { selector_indexes: SelectorIndexes::new(health.clone()), ..self }
     }
 
     /// Registers a callback that receives the request verb and the latency of each store write. Only the first

@@ -11,16 +11,16 @@ mod subscribers;
 mod table;
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use apimachinery::{ApiError, GroupVersionKind};
+use component_base::{Health, Impact, Job, Task};
 use kinds::{Kind, SharedCatalog};
 use parking_lot::Mutex;
 use store_api::{
-    Event, EventKind, Key, KeyRange, KeyValue, Range, Revision, StoreHandle, Watch, WatchItem, WatchRequest,
+    Event, EventKind, Key, KeyRange, KeyValue, Range, Revision, StoreHandle, Watch, WatchRequest,
 };
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -29,6 +29,7 @@ use self::change_log::{Change, ChangeLog, Entry};
 use self::subscribers::Subscribers;
 pub(crate) use self::subscribers::{SelectedChange, Step};
 use self::table::Table;
+use crate::follow::{Followed, follow, unpack};
 use crate::selection::Selection;
 use crate::selector_attributes::SelectorAttributes;
 use crate::{keys, store_errors};
@@ -37,16 +38,22 @@ use crate::{keys, store_errors};
 const IDLE_PERIOD: Duration = Duration::from_secs(300);
 /// Maximum time that a request waits for an index, or an index for the store's disk.
 const WAIT_MAX: Duration = Duration::from_secs(20);
-/// Number of objects read at a time while an index is built.
-const LOAD_PAGE: u64 = 1000;
 /// Maximum number of revisions by which the log of a new index is extended into the past.
 const BACKFILL_REVISIONS_MAX: u64 = 100_000;
 /// Maximum time that a watch waits for another to extend the log.
 const BACKFILL_WAIT_MAX: Duration = Duration::from_secs(1);
 
+const JOB: Job = Job::new(
+    "selector-index",
+    Impact::Warning,
+    "lists and watches with selectors are slower until it is rebuilt; see the log for the cause",
+);
+
 /// The indexes of a registry. Dropping it stops their tasks.
-#[derive(Default)]
-pub(crate) struct SelectorIndexes(Mutex<Running>);
+pub(crate) struct SelectorIndexes {
+    running: Mutex<Running>,
+    health: Health,
+}
 
 #[derive(Default)]
 struct Running {
@@ -55,6 +62,10 @@ struct Running {
 }
 
 impl SelectorIndexes {
+    pub(crate) fn new(health: Health) -> SelectorIndexes {
+        SelectorIndexes { running: Mutex::default(), health }
+    }
+
     /// Returns the index of `kind`, and starts it if necessary.
     pub(crate) fn get(
         &self,
@@ -62,7 +73,7 @@ impl SelectorIndexes {
         catalog: &SharedCatalog,
         kind: &Arc<Kind>,
     ) -> Arc<SelectorIndex> {
-        let mut running = self.0.lock();
+        let mut running = self.running.lock();
         if let Some(index) = running.by_kind.get(&kind.gvk).and_then(Weak::upgrade)
             && Arc::ptr_eq(&index.kind, kind)
         {
@@ -82,7 +93,7 @@ impl SelectorIndexes {
             is_used: AtomicBool::new(true),
         });
         running.by_kind.insert(kind.gvk.clone(), Arc::downgrade(&index));
-        running.tasks.spawn(Arc::clone(&index).run(catalog.clone()));
+        running.tasks.spawn(Arc::clone(&index).run(catalog.clone(), self.health.register(JOB)));
         index
     }
 }
@@ -257,17 +268,7 @@ impl SelectorIndex {
     }
 
     /// Maintains the index until it is idle or its kind is no longer served.
-    async fn run(self: Arc<Self>, catalog: SharedCatalog) {
-        let maintain = async {
-            let mut delay = Duration::from_secs(1);
-            loop {
-                let Err(error) = self.follow().await;
-                tracing::warn!(resource = %self.kind.plural, %error, "selector index failed; scanning until it is rebuilt");
-                self.discard();
-                tokio::time::sleep(delay).await;
-                delay = IDLE_PERIOD.min(delay * 2);
-            }
-        };
+    async fn run(self: Arc<Self>, catalog: SharedCatalog, task: Task) {
         let idle = async {
             while self.is_used.swap(false, Ordering::Relaxed) || Arc::strong_count(&self) > 1 {
                 tokio::time::sleep(IDLE_PERIOD).await;
@@ -277,7 +278,7 @@ impl SelectorIndex {
             biased;
             () = catalog.removed(&self.kind) => {}
             () = idle => {}
-            () = maintain => {}
+            () = self.maintain(task) => {}
         }
         self.discard();
     }
@@ -293,45 +294,64 @@ impl SelectorIndex {
     }
 
     /// Builds the table and applies the store's changes to it.
-    async fn follow(&self) -> Result<Infallible, ApiError> {
-        let mut pacer = Pacer::default();
-        let table = self.load(&mut pacer).await?;
-        let mut source = self.watch_store(self.range(), table.revision)?;
-        let status = Status::Ready(table.revision);
-        self.state.lock().table = Some(table);
-        self.status.send_replace(status);
+    async fn maintain(&self, task: Task) {
+        let mut follower = follow(&self.store, vec![self.prefix.clone()], task);
+        let (mut building, mut pacer) = (None, Pacer::default());
         loop {
             let item = tokio::select! {
                 biased;
-                item = source.next() => item.map_err(|error| store_errors::watch_error(&error))?,
+                item = follower.next() => item,
                 () = self.progress_wanted.notified() => {
-                    source.request_progress();
+                    follower.request_progress();
                     continue;
                 }
             };
-            let (revision, events) = unpack(item);
-            let mut entries = Vec::with_capacity(events.len());
-            for event in events.iter() {
-                entries.push((&event.kv.key, self.entry_after(event, &mut pacer).await?));
+            let applied = match item {
+                Followed::Page { revision, kvs, is_last } => {
+                    let table = building.take().unwrap_or_else(|| Table::new(revision));
+                    self.load(table, &kvs, is_last, &mut pacer).await.map(|unfinished| building = unfinished)
+                }
+                Followed::Changes { revision, events } => self.update(revision, &events, &mut pacer).await,
+                Followed::Interrupted => {
+                    building = None;
+                    self.discard();
+                    continue;
+                }
+            };
+            if let Err(error) = applied {
+                follower.restart(&format_args!("failed to index {}: {error}", self.kind.plural));
+                self.discard();
             }
-            self.apply(revision, entries);
         }
     }
 
-    async fn load(&self, pacer: &mut Pacer) -> Result<Table, ApiError> {
-        let mut table = Table::new(self.store.revision());
-        let mut page = Range { revision: Some(table.revision), limit: LOAD_PAGE, ..Range::now(self.range()) };
-        loop {
-            let read =
-                self.store.read(&page, WAIT_MAX).await.map_err(|error| store_errors::read_error(&error))?;
-            for kv in &read.kvs {
-                table.set(kv.mod_revision, &kv.key, Some(self.entry(kv, pacer).await?));
-            }
-            match read.kvs.last() {
-                Some(last) if read.more => page.range.start = keys::successor(&last.key),
-                _ => return Ok(table),
-            }
+    /// Adds a page to `table`. Publishes the table after the last page, and otherwise returns it.
+    async fn load(
+        &self,
+        mut table: Table,
+        kvs: &[Arc<KeyValue>],
+        is_last: bool,
+        pacer: &mut Pacer,
+    ) -> Result<Option<Table>, ApiError> {
+        for kv in kvs {
+            table.set(kv.mod_revision, &kv.key, Some(self.entry(kv, pacer).await?));
         }
+        if !is_last {
+            return Ok(Some(table));
+        }
+        let status = Status::Ready(table.revision);
+        self.state.lock().table = Some(table);
+        self.status.send_replace(status);
+        Ok(None)
+    }
+
+    async fn update(&self, revision: Revision, events: &[Event], pacer: &mut Pacer) -> Result<(), ApiError> {
+        let mut entries = Vec::with_capacity(events.len());
+        for event in events {
+            entries.push((&event.kv.key, self.entry_after(event, pacer).await?));
+        }
+        self.apply(revision, entries);
+        Ok(())
     }
 
     fn apply(&self, revision: Revision, entries: Vec<(&Key, Option<Entry>)>) {
@@ -361,13 +381,6 @@ impl SelectorIndex {
 
     fn range(&self) -> KeyRange {
         KeyRange::prefix(self.prefix.clone())
-    }
-}
-
-fn unpack(item: WatchItem) -> (Revision, Arc<[Event]>) {
-    match item {
-        WatchItem::Events { revision, events } => (revision, events),
-        WatchItem::Progress(revision) => (revision, Arc::default()),
     }
 }
 

@@ -25,6 +25,7 @@ mod every_kind;
 mod eviction;
 mod external_identity;
 mod flow_control;
+mod follow;
 mod health;
 mod history;
 mod keep_alive;

@@ -1,15 +1,16 @@
 //! A single-member store without disk or consensus: the real MVCC state machine behind a mutex.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use store_api::status::MemberKind;
+use store_api::watch::WatchSource;
 use store_api::{
     Command, CommandOutcome, Consistency, Key, KeyHistory, LeaderLease, LogIndex, Member, MemberId,
     MemberRole, Range, RangeResult, ReadError, Revision, Store, StoreStatus, Term, TimeError, Txn, TxnResult,
-    Watch, WatchError, WatchRequest, WriteContext, WriteError, WrittenAt,
+    Watch, WatchError, WatchItem, WatchRequest, WriteContext, WriteError, WrittenAt,
 };
 use store_mvcc::{Mvcc, Search, WatchHub, Written};
 use tokio::sync::watch;
@@ -31,6 +32,9 @@ pub(crate) struct TestStore {
     pub(crate) applied: Gate,
     /// While this is true, their outcome is reported as unknown.
     pub(crate) loses_outcomes: AtomicBool,
+    /// While this is true, all watches end with an error.
+    pub(crate) fails_watches: watch::Sender<bool>,
+    pub(crate) watches_started: AtomicUsize,
 }
 
 pub(crate) const GATED_USER: &str = "gated";
@@ -50,6 +54,8 @@ impl TestStore {
             proposed: Gate::default(),
             applied: Gate::default(),
             loses_outcomes: AtomicBool::new(false),
+            fails_watches: watch::Sender::new(false),
+            watches_started: AtomicUsize::new(0),
         }
     }
 
@@ -69,6 +75,29 @@ impl TestStore {
             peer_address: "127.0.0.1:2380".into(),
             client_url: "https://127.0.0.1:6443".into(),
         }
+    }
+}
+
+/// A watch that [`TestStore::fails_watches`] ends.
+struct Breakable {
+    watch: Watch,
+    fails: watch::Receiver<bool>,
+}
+
+#[async_trait]
+impl WatchSource for Breakable {
+    async fn next(&mut self) -> Result<WatchItem, WatchError> {
+        tokio::select! {
+            biased;
+            true = async { self.fails.wait_for(|fails| *fails).await.is_ok() } => {
+                Err(WatchError::Stopped("broken by the test".into()))
+            }
+            item = self.watch.next() => item,
+        }
+    }
+
+    fn request_progress(&mut self) {
+        self.watch.request_progress();
     }
 }
 
@@ -127,7 +156,11 @@ impl Store for TestStore {
     }
 
     fn watch(&self, request: WatchRequest) -> Result<Watch, WatchError> {
-        self.hub.watch(request)
+        self.watches_started.fetch_add(1, Ordering::Relaxed);
+        Ok(Watch::new(Box::new(Breakable {
+            watch: self.hub.watch(request)?,
+            fails: self.fails_watches.subscribe(),
+        })))
     }
 
     fn revision(&self) -> Revision {

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use apimachinery::{ApiError, GroupResource, object, time};
+use component_base::Task;
 use kinds::flow_control_defaults::{AUTO_UPDATE, flow_schemas, is_mandatory, priority_levels};
 use serde_json::{Value, json};
 use store_api::{KeyValue, Range};
 
 use super::{context, create_missing};
 use crate::admission::NoAdmission;
+use crate::follow::{Follower, follow};
 use crate::options::DeleteOptions;
 use crate::registry::Registry;
 use crate::update::{Update, UpdatePart};
@@ -19,14 +21,21 @@ const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 const SCHEMAS: &str = "flowschemas";
 const LEVELS: &str = "prioritylevelconfigurations";
 
-/// This member's copy of the FlowSchemas and priority levels. Reading and comparing it decodes nothing.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// This member's copy of the FlowSchemas and priority levels. Reading it decodes nothing.
+#[derive(Debug)]
 pub struct Configuration {
     schemas: Vec<Arc<KeyValue>>,
     levels: Vec<Arc<KeyValue>>,
 }
 
 impl Configuration {
+    /// Follows the objects, and reports failures through `task`.
+    pub fn follow(registry: &Registry, task: Task) -> Follower {
+        let prefixes =
+            [SCHEMAS, LEVELS].map(|resource| keys::resource_prefix(&GroupResource::new(GROUP, resource)));
+        follow(registry.store(), prefixes.into(), task)
+    }
+
     /// Reads the local state.
     pub fn read(registry: &Registry) -> Result<Configuration, ApiError> {
         let read = |resource| {
