@@ -106,6 +106,20 @@ pub(crate) fn round_trip_problem(value: &Value, depth_max: usize) -> Option<&'st
     }
 }
 
+/// Why a well-formed value is not an object of its kind.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    /// Once stored, it could not be parsed back unchanged.
+    #[error("{0}")]
+    Unstorable(&'static str),
+    /// A field has another type than the schema declares.
+    #[error("{0}")]
+    WrongType(DecodeIssue),
+    /// Unknown or duplicate fields under [`FieldValidation::Strict`], one message for each.
+    #[error("strict decoding error: {}", .0.join(", "))]
+    Strict(Vec<String>),
+}
+
 /// Checks a value against its schema, then prunes and canonicalizes it. A type mismatch is always an error;
 /// unknown and duplicate fields are handled according to `validation`. Returns the warnings. On error the
 /// value is unchanged.
@@ -114,15 +128,15 @@ pub fn check_and_prune(
     duplicates: &[DecodeIssue],
     schema: Schema<'_>,
     validation: FieldValidation,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, CheckError> {
     let problem = value.as_object().into_iter().flatten().find_map(|(name, value)| {
         round_trip_problem(value, if name == "metadata" { METADATA_DEPTH_MAX } else { DEPTH_MAX })
     });
     if let Some(reason) = problem {
-        return Err(reason.to_owned());
+        return Err(CheckError::Unstorable(reason));
     }
     if let Some(issue) = schema.check_types(value).first() {
-        return Err(issue.to_string());
+        return Err(CheckError::WrongType(issue.clone()));
     }
     let mut warnings = Vec::new();
     if validation != FieldValidation::Ignore {
@@ -131,7 +145,7 @@ pub fn check_and_prune(
         warnings.extend(unknown.iter().chain(duplicates).map(ToString::to_string));
     }
     if validation == FieldValidation::Strict && !warnings.is_empty() {
-        return Err(format!("strict decoding error: {}", warnings.join(", ")));
+        return Err(CheckError::Strict(warnings));
     }
     schema.prune(value);
     schema.canonicalize(value);

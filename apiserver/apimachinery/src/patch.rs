@@ -10,4 +10,4 @@ pub mod merge_patch;
 pub mod strategic;
 mod typed;
 
-pub use error::PatchError;
+pub use error::{MergeError, PatchError, TypedError};

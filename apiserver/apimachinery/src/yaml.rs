@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use granit_parser::{Event, Parser, ScalarStyle, Tag};
+use granit_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
 use serde_json::{Map, Number, Value};
 
 use crate::{decode, weight};
@@ -17,20 +17,41 @@ const DEPTH_MAX: usize = 128;
 const COPIED_WEIGHT: usize = 4 * 1024 * 1024;
 const COPIED_WEIGHT_PER_BYTE: usize = 16;
 
-/// Parses the first YAML document, as upstream does. The error says what is wrong and where.
-pub fn parse(body: &[u8]) -> Result<Value, String> {
+/// What is wrong with a YAML text, and where.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum YamlError {
+    /// It is not UTF-8.
+    #[error(transparent)]
+    Encoding(#[from] std::str::Utf8Error),
+    /// It is not YAML.
+    #[error(transparent)]
+    Syntax(#[from] Box<ScanError>),
+    /// It has no JSON form, or exceeds a limit.
+    #[error("{reason} at line {line} column {column}")]
+    Unconvertible {
+        /// The construct or the limit.
+        reason: &'static str,
+        /// The line, from 1.
+        line: usize,
+        /// The column, from 1.
+        column: usize,
+    },
+}
+
+/// Parses the first YAML document, as upstream does.
+pub fn parse(body: &[u8]) -> Result<Value, YamlError> {
     // Most apply requests are JSON, which is faster to parse as such.
     if body.starts_with(b"{")
         && let Ok((value, _)) = decode::from_slice(body)
     {
         return Ok(value);
     }
-    let text = std::str::from_utf8(body).map_err(|error| error.to_string())?;
+    let text = std::str::from_utf8(body)?;
     Ok(documents(text, 1)?.pop().unwrap_or_default())
 }
 
 /// Parses the first `limit` documents of a stream. An empty document is `null`.
-pub fn documents(text: &str, limit: usize) -> Result<Vec<Value>, String> {
+pub fn documents(text: &str, limit: usize) -> Result<Vec<Value>, YamlError> {
     let mut parsed = Vec::new();
     let mut document = Document {
         open: Vec::new(),
@@ -40,7 +61,7 @@ pub fn documents(text: &str, limit: usize) -> Result<Vec<Value>, String> {
         copies_left: COPIED_WEIGHT + COPIED_WEIGHT_PER_BYTE * text.len(),
     };
     for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(|error| error.to_string())?;
+        let (event, span) = event.map_err(Box::new)?;
         if matches!(event, Event::DocumentEnd) {
             parsed.push(document.root.take().unwrap_or_default());
             document.weight_left = weight::MAX;
@@ -49,7 +70,7 @@ pub fn documents(text: &str, limit: usize) -> Result<Vec<Value>, String> {
             }
         }
         let (line, column) = (span.start.line(), span.start.col() + 1);
-        document.take(event).map_err(|reason| format!("{reason} at line {line} column {column}"))?;
+        document.take(event).map_err(|reason| YamlError::Unconvertible { reason, line, column })?;
     }
     Ok(parsed)
 }

@@ -10,6 +10,7 @@ use std::fmt;
 use resources::zero_values::GoType;
 use serde_json::Value;
 
+use super::error::{MergeError, TypedError};
 use super::fieldset::FieldSet;
 use super::managers::{self, ManagerEntry, Operation};
 use super::typed;
@@ -154,21 +155,14 @@ pub fn apply(
 
 /// Merges a configuration into an object without tracking ownership, as a mutating admission policy does. It may
 /// not set an atomic value, which would discard the parts that it does not mention.
-pub fn merge_unowned(live: &Value, config: &Value, schema: Schema<'_>) -> Result<Value, String> {
+pub fn merge_unowned(live: &Value, config: &Value, schema: Schema<'_>) -> Result<Value, MergeError> {
     if let Some(issue) = schema.unknown_fields(config).first() {
-        return Err(format!(
-            "failed to convert patch object to typed object: .{}: field not declared in schema",
-            issue.path
-        ));
+        return Err(TypedError::UnknownField(issue.path.to_string()).into());
     }
-    typed::field_set(config, schema)
-        .map_err(|reason| format!("failed to convert patch object to typed object: {reason}"))?;
+    typed::field_set(config, schema)?;
     let atomic = typed::atomic_paths(config, Some(schema), "");
     if !atomic.is_empty() {
-        return Err(format!(
-            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
-            atomic.join(", ")
-        ));
+        return Err(MergeError::Atomic(atomic));
     }
     Ok(typed::merge(live, config, schema))
 }

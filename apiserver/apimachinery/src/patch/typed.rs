@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
+use super::error::TypedError;
 use super::fieldset::{FieldSet, Node, field_element, is_named_field};
 use crate::field_error::LazyPath;
 use crate::schema::{ListSchema, ListType, ScalarType, Schema, SchemaNode};
@@ -89,11 +90,11 @@ fn elements(items: &[Value], list: &ListSchema, schema: Option<Schema<'_>>) -> V
 }
 
 /// Returns the fields that an applied configuration owns. Rejects list items with missing or duplicate keys.
-pub(super) fn field_set(value: &Value, schema: Schema<'_>) -> Result<FieldSet, String> {
+pub(super) fn field_set(value: &Value, schema: Schema<'_>) -> Result<FieldSet, TypedError> {
     Ok(fields_node(value, Some(schema), &LazyPath::Root)?.children)
 }
 
-fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &LazyPath<'_>) -> Result<Node, String> {
+fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &LazyPath<'_>) -> Result<Node, TypedError> {
     let mut node = Node::default();
     match shape(value, schema) {
         Shape::Leaf => node.member = true,
@@ -108,18 +109,15 @@ fn fields_node(value: &Value, schema: Option<Schema<'_>>, path: &LazyPath<'_>) -
         Shape::Items(list) => {
             let schema = item(schema);
             for (at, value) in items_of(Some(value)).iter().enumerate() {
-                let element = element(value, list, schema).map_err(|key| {
-                    let path = path.path();
-                    format!(
-                        ".{path}: element {at}: associative list with keys has an element that omits key \
-                         field \"{key}\" (and doesn't have default value)"
-                    )
+                let element = element(value, list, schema).map_err(|key| TypedError::MissingKey {
+                    path: path.path(),
+                    index: at,
+                    key: key.to_owned(),
                 })?;
                 if node.children.node(&element).is_some() {
-                    let path = path.path();
                     let mut twice = FieldSet::new();
                     twice.put(&element, Node { member: true, children: FieldSet::new() });
-                    return Err(format!(".{path}: duplicate entries for key {}", twice.paths().concat()));
+                    return Err(TypedError::DuplicateKey { path: path.path(), key: twice.paths().concat() });
                 }
                 let mut children = fields_node(value, schema, &LazyPath::Item(path, at))?;
                 children.member = true;

@@ -115,7 +115,7 @@ pub(crate) fn check(
     let resets_managers =
         is_update && value["metadata"]["managedFields"].as_array().is_some_and(Vec::is_empty);
     let checked = decode::check_and_prune(value, &issues, schema, validation.unwrap_or_default());
-    for warning in checked.map_err(|reason| reject(value, reason))? {
+    for warning in checked.map_err(|error| reject(value, error.to_string()))? {
         resource.call.warn(warning);
     }
     // An empty list is pruned like any zero value, so pass the reset on in its other form.

@@ -114,7 +114,7 @@ impl NodeGraph {
         };
         match decided {
             Some(Ok(())) => Decision::Allow(String::new()),
-            Some(Err(reason)) => Decision::NoOpinion(reason),
+            Some(Err(reason)) => Decision::NoOpinion(reason.to_string()),
             None if self.rules.iter().any(|rule| rule.allows(attributes.verb, &attributes.target)) => {
                 Decision::Allow(String::new())
             }
@@ -128,7 +128,7 @@ impl NodeGraph {
         node: &str,
         verb: &str,
         target: &ResourceTarget<'_>,
-    ) -> Option<Result<(), String>> {
+    ) -> Option<Result<(), Refusal>> {
         let result = match (target.group, target.resource) {
             ("", "secrets") => self.read(node, verb, target, Kind::Secret, &["get", "list", "watch"]),
             ("", "configmaps") => self.read(node, verb, target, Kind::ConfigMap, &["get", "list", "watch"]),
@@ -186,7 +186,7 @@ impl NodeGraph {
         target: &ResourceTarget<'_>,
         kind: Kind,
         verbs: &[&str],
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         if !verbs.contains(&verb) {
             return deny(if verbs.len() == 1 {
                 "can only get individual resources of this type"
@@ -212,7 +212,7 @@ impl NodeGraph {
         verb: &str,
         target: &ResourceTarget<'_>,
         reaches: impl Fn(&Self) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Refusal> {
         if verb != "get" || target.name.is_empty() {
             return deny("can only get individual resources of this type");
         }
@@ -222,14 +222,14 @@ impl NodeGraph {
         self.related(node, reaches(self))
     }
 
-    fn related(&self, node: &str, reaches: bool) -> Result<(), String> {
+    fn related(&self, node: &str, reaches: bool) -> Result<(), Refusal> {
         if reaches {
             return Ok(());
         }
-        Err(format!("no relationship found between node '{node}' and this object"))
+        Err(Refusal::Unrelated { node: node.to_owned() })
     }
 
-    fn write_claim_status(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
+    fn write_claim_status(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {
         if !matches!(verb, "get" | "update" | "patch") {
             return deny("can only get/update/patch this type");
         }
@@ -239,7 +239,7 @@ impl NodeGraph {
         self.related(node, self.reaches(node, Kind::Claim, target.namespace, target.name))
     }
 
-    fn create_token(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
+    fn create_token(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {
         if verb == "get" && target.subresource.is_empty() && !target.name.is_empty() {
             // Kubelet credential providers read the service account itself.
             return self
@@ -254,7 +254,7 @@ impl NodeGraph {
         self.related(node, self.reaches(node, Kind::ServiceAccount, target.namespace, target.name))
     }
 
-    fn pods_of_node(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
+    fn pods_of_node(&self, node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {
         let allowed = match (verb, target.subresource) {
             ("get", "") => {
                 let key = (target.namespace.to_owned(), target.name.to_owned());
@@ -270,7 +270,7 @@ impl NodeGraph {
             ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => true,
             _ => false,
         };
-        if allowed { Ok(()) } else { Err(format!("cannot {verb} this subresource of pods")) }
+        if allowed { Ok(()) } else { Err(Refusal::PodSubresource { verb: verb.to_owned() }) }
     }
 
     fn upsert_pod(&mut self, namespace: &str, name: &str, object: &Value) {
@@ -304,7 +304,7 @@ impl NodeGraph {
     }
 }
 
-fn own_lease(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
+fn own_lease(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {
     if !matches!(verb, "get" | "create" | "update" | "patch" | "delete") {
         return deny("can only get, create, update, patch, or delete a node lease");
     }
@@ -318,7 +318,7 @@ fn own_lease(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), 
     Ok(())
 }
 
-fn own_csi_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
+fn own_csi_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {
     if !matches!(verb, "get" | "create" | "update" | "patch" | "delete") {
         return deny("can only get, create, update, patch, or delete a CSINode");
     }
@@ -331,14 +331,12 @@ fn own_csi_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(
     Ok(())
 }
 
-fn own_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), String> {
+fn own_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {
     match (verb, target.subresource) {
         // NodeRestriction admission limits these to the node's own object.
         ("create" | "update" | "patch", "") | ("update" | "patch", "status") => Ok(()),
         ("get" | "list" | "watch", "") if target.name == node => Ok(()),
-        _ => {
-            Err(format!("node '{node}' cannot {verb} this resource; it can only access its own Node object"))
-        }
+        _ => Err(Refusal::OtherNode { node: node.to_owned(), verb: verb.to_owned() }),
     }
 }
 
@@ -455,6 +453,20 @@ fn collect_secret_refs(spec: &Value, claim_namespace: &str, into: &mut Vec<Key>)
     }
 }
 
-fn deny(reason: &str) -> Result<(), String> {
-    Err(reason.to_owned())
+/// Why the node authorizer does not allow a request.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    /// No node may make a request of this form.
+    #[error("{0}")]
+    Form(&'static str),
+    #[error("no relationship found between node '{node}' and this object")]
+    Unrelated { node: String },
+    #[error("cannot {verb} this subresource of pods")]
+    PodSubresource { verb: String },
+    #[error("node '{node}' cannot {verb} this resource; it can only access its own Node object")]
+    OtherNode { node: String, verb: String },
+}
+
+fn deny(reason: &'static str) -> Result<(), Refusal> {
+    Err(Refusal::Form(reason))
 }

@@ -31,7 +31,7 @@ pub fn check_role(
     }
     let deny = |reason: String| Err(ApiError::forbidden(&GroupResource::new(GROUP, resource), name, reason));
     if let Err(reason) = confirm_no_escalation(index, user, namespace, &PolicyRule::list_from(role)) {
-        return deny(reason);
+        return deny(reason.to_string());
     }
     let aggregates = |role: &Value| {
         role["aggregationRule"]["clusterRoleSelectors"]
@@ -120,29 +120,41 @@ fn combinations(rules: &[PolicyRule]) -> usize {
     rules.iter().map(of).fold(0, usize::saturating_add)
 }
 
+/// Why a user may not grant rules.
+#[derive(Debug, thiserror::Error)]
+enum EscalationError {
+    #[error(
+        "the rules have more than {COMBINATIONS_MAX} combinations of verb, group, resource and name; granting them \
+         requires the \"escalate\" or \"bind\" verb"
+    )]
+    TooManyCombinations,
+    /// The fields are formatted as upstream prints them.
+    #[error(
+        "user {user} (groups={groups}) is attempting to grant RBAC permissions not currently held:\n{}",
+        .rules.join("\n")
+    )]
+    NotHeld { user: String, groups: String, rules: Vec<String> },
+}
+
 fn confirm_no_escalation(
     index: &RbacIndex,
     user: &UserInfo,
     namespace: &str,
     wanted: &[PolicyRule],
-) -> Result<(), String> {
+) -> Result<(), EscalationError> {
     if combinations(wanted) > COMBINATIONS_MAX {
-        return Err(format!(
-            "the rules have more than {COMBINATIONS_MAX} combinations of verb, group, resource and name; granting them \
-             requires the \"escalate\" or \"bind\" verb"
-        ));
+        return Err(EscalationError::TooManyCombinations);
     }
     let missing = uncovered_rules(&index.rules_for(user, namespace), wanted);
     if missing.is_empty() {
         return Ok(());
     }
     let lines: BTreeSet<String> = compact(missing).iter().map(describe).collect();
-    Err(format!(
-        "user {} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
-        quote(&user.name),
-        quote_list(&user.groups),
-        Vec::from_iter(lines).join("\n")
-    ))
+    Err(EscalationError::NotHeld {
+        user: quote(&user.name),
+        groups: quote_list(&user.groups),
+        rules: Vec::from_iter(lines),
+    })
 }
 
 fn full_authority() -> [PolicyRule; 2] {
