@@ -1,7 +1,7 @@
 //! The API's extension points in a running cluster: custom resources, webhooks, CEL, aggregation, identity providers,
 //! and the protocols of clients other than kubectl.
 
-mod backend;
+pub(crate) mod backend;
 mod identity;
 
 use std::io::{BufRead, BufReader};

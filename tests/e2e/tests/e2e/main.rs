@@ -19,6 +19,7 @@ mod examples;
 mod extensions;
 mod fixtures;
 mod ha;
+mod heavy_workloads;
 mod history;
 mod kubelet;
 mod membership;
@@ -82,9 +83,12 @@ fn main() -> ExitCode {
         Group::new(up_options::SCENARIOS),
         Group::new(metrics::SCENARIOS),
         Group::new(admission::SCENARIOS),
+        Group::new(heavy_workloads::SCENARIOS),
         Group::new(tenants::SCENARIOS).serial(),
+        Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
+        Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(upgrade::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

@@ -19,16 +19,16 @@ use tokio::runtime::Runtime;
 use tokio_rustls::TlsAcceptor;
 
 /// A running server, which stops on drop.
-pub(super) struct Backend {
-    pub(super) port: u16,
+pub(crate) struct Backend {
+    pub(crate) port: u16,
     /// The self-signed certificate in PEM.
-    pub(super) certificate: String,
+    pub(crate) certificate: String,
     _runtime: Runtime,
 }
 
 impl Backend {
     /// Listens on `ip` with a certificate for `name`. `respond` maps a request and its JSON body to a response.
-    pub(super) fn start(
+    pub(crate) fn start(
         ip: &str,
         name: &str,
         respond: impl Fn(&Parts, &Value) -> Value + Clone + Send + Sync + 'static,
@@ -61,7 +61,7 @@ impl Backend {
         Ok(Backend { port, certificate: serving.cert.pem(), _runtime: runtime })
     }
 
-    pub(super) fn ca_bundle(&self) -> String {
+    pub(crate) fn ca_bundle(&self) -> String {
         BASE64_STANDARD.encode(&self.certificate)
     }
 }

@@ -14,12 +14,14 @@ use crate::fixtures::{TIMEOUT, get, object};
 
 const PODS: &str = "/api/v1/namespaces/hostile/pods";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/hostile/widgets";
+const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
 const JSON_PATCH: &str = "application/json-patch+json";
 /// Interval at which all requests are sent again. It is shorter than the time for which a master keeps a
 /// connection that ignores its pings.
 const ROUND: Duration = Duration::from_secs(30);
 
-/// What an administrator might install for tenants: a kind with a quadratic rule and a free-form field.
+/// What an administrator might install for tenants: a kind with a quadratic rule, a rule that takes its pattern
+/// from the object, and a free-form field.
 const WIDGET_DEFINITION: &str = r#"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -40,6 +42,12 @@ spec:
             type: object
             x-kubernetes-preserve-unknown-fields: true
             properties:
+              filter:
+                type: object
+                properties:
+                  pattern: {type: string, maxLength: 4000}
+                  text: {type: string, maxLength: 2000}
+                x-kubernetes-validations: [{rule: "self.text.find(self.pattern) != ''"}]
               ports:
                 type: array
                 maxItems: 900
@@ -75,6 +83,8 @@ fn widget(name: &str, spec: Value) -> String {
 /// A tenant with the objects that its attacks need.
 pub(super) struct Attacker {
     tenant: Tenant,
+    /// Accounts without any role, each of which is another tenant to the server.
+    accomplices: Vec<Tenant>,
     image: String,
     /// A resourceVersion before the tenant's ConfigMaps were written.
     start: String,
@@ -104,7 +114,8 @@ impl Attacker {
             ensure!(tenant.kubectl.ok(&["logs", "deep"])?.contains("nested"));
             Ok(())
         })?;
-        Ok(Attacker { tenant, image: image.to_owned(), start })
+        let accomplices = (0..3).map(|n| tenant.accomplice(&format!("idle-{n}"))).collect::<Result<_>>()?;
+        Ok(Attacker { tenant, accomplices, image: image.to_owned(), start })
     }
 
     /// Attacks the worker with doubling variables and nested directories, and the controllers with huge workloads.
@@ -147,7 +158,12 @@ impl Attacker {
         let mut most = 0;
         while !is_over.load(Ordering::Relaxed) {
             let next_round = Instant::now() + ROUND;
-            let open = [self.expensive_requests(master), self.unread_responses(master)];
+            let open = [
+                self.unfinished_bodies(master),
+                self.expensive_patterns(master),
+                self.expensive_requests(master),
+                self.unread_responses(master),
+            ];
             let head = format!("GET / HTTP/1.1\r\nhost: {}", "x".repeat(60_000));
             let unfinished: Vec<_> =
                 (0..500).flat_map(|_| self.tenant.write(master, head.as_bytes())).collect();
@@ -158,6 +174,39 @@ impl Attacker {
             }
         }
         most
+    }
+
+    /// Starts bodies and never finishes them: announced ones, chunked ones, and ones that lack only their end.
+    fn unfinished_bodies(&self, master: SocketAddr) -> Vec<Connection> {
+        let (announced, most) = ("content-length: 2097152", " ".repeat(2_000_000));
+        let mut open = Vec::new();
+        for account in self.accomplices.iter().chain([&self.tenant]) {
+            let start =
+                |body, framing| account.send_framed(master, Request::new("POST", REVIEWS, body), framing);
+            for _ in 0..16 {
+                open.extend(start("{", announced));
+                open.extend(start("1\r\n{\r\n", "transfer-encoding: chunked"));
+            }
+            open.extend(start(&most, announced));
+        }
+        open
+    }
+
+    /// Sends short patterns that are expensive to fold, to expand or to search with. Half of the clients hang up.
+    fn expensive_patterns(&self, master: SocketAddr) -> Vec<Connection> {
+        let (create, mut open) = (format!("{WIDGETS}?dryRun=All"), Vec::new());
+        for pattern in [
+            format!("(?i){}", r"[\x00-\x{10FFFF}]".repeat(200)),
+            format!("(?i){}", r"\PL".repeat(1300)),
+            r"(\pL{1,1000}){1,1000}".to_owned(),
+            "((a?){300}){300}b".to_owned(),
+        ] {
+            let body = widget("b", json!({"filter": {"pattern": pattern, "text": "a".repeat(2000)}}));
+            let request = Request::new("POST", &create, &body);
+            drop(self.tenant.flood(master, request, 10));
+            open.extend(self.tenant.flood(master, request, 10));
+        }
+        open
     }
 
     /// Sends requests that take much more CPU time or memory than their size suggests.
@@ -176,15 +225,14 @@ impl Attacker {
             Request::new("GET", &select, ""),
             Request::new("DELETE", &delete, ""),
         ];
-        let (yaml, review) =
-            ("{a: ".repeat(750_000), "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews");
+        let yaml = "{a: ".repeat(750_000);
         let mut pod = restricted(&self.image, "true", &[]);
         pod["tolerations"] =
             (0..30_000).map(|n| json!({"key": format!("k{n}"), "operator": "Exists"})).collect();
         let (pod, pods) = (object("v1", "Pod", "long", pod), format!("{PODS}?dryRun=All"));
         let inserts = json!(vec![json!({"op": "add", "path": "/spec/a/0", "value": 1}); 10_000]).to_string();
         let large = [
-            Request::new("POST", review, &yaml).typed("application/yaml"),
+            Request::new("POST", REVIEWS, &yaml).typed("application/yaml"),
             Request::new("POST", &pods, &pod),
             Request::new("PATCH", &patch, &inserts).typed(JSON_PATCH),
         ];

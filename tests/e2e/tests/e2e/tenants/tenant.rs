@@ -70,6 +70,14 @@ impl Tenant {
         Ok(tenant)
     }
 
+    /// Returns an account without any role, in a new namespace.
+    pub(super) fn accomplice(&self, namespace: &str) -> Result<Tenant> {
+        let kubectl = create_namespace(&self.kubectl, namespace)?;
+        let authorization = format!("Bearer {}", kubectl.ok(&["create", "token", "default"])?.trim());
+        let config_maps = format!("/api/v1/namespaces/{namespace}/configmaps");
+        Ok(Tenant { kubectl, config_maps, authorization, tls: Arc::clone(&self.tls) })
+    }
+
     /// Opens a connection and writes `bytes`.
     pub(super) fn write(&self, master: SocketAddr, bytes: &[u8]) -> Result<Connection> {
         let socket = TcpStream::connect_timeout(&master, TIMEOUT)?;
@@ -84,11 +92,21 @@ impl Tenant {
 
     /// Sends a request without reading its response.
     pub(super) fn send(&self, master: SocketAddr, request: Request<'_>) -> Result<Connection> {
+        self.send_framed(master, request, &format!("content-length: {}", request.body.len()))
+    }
+
+    /// Like [`Tenant::send`], with a `framing` header that may promise more than the request's body.
+    pub(super) fn send_framed(
+        &self,
+        master: SocketAddr,
+        request: Request<'_>,
+        framing: &str,
+    ) -> Result<Connection> {
         let (Request { method, path, media_type, body }, header) = (request, request.type_header());
-        let (authorization, length) = (&self.authorization, body.len());
+        let authorization = &self.authorization;
         let text = format!(
             "{method} {path} HTTP/1.1\r\nhost: {master}\r\nauthorization: {authorization}\r\n\
-             content-length: {length}\r\n{header}: {media_type}\r\n\r\n{body}"
+             {framing}\r\n{header}: {media_type}\r\n\r\n{body}"
         );
         self.write(master, text.as_bytes())
     }
