@@ -147,7 +147,7 @@ impl TokenAuthenticator for MasterTokens {
         token: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<Option<Authenticated>, String> {
+    ) -> Result<Option<Authenticated>, auth::ExternalError> {
         let Some((token, claim)) = parse_credential(token).filter(|_| audiences.is_empty()) else {
             return Ok(None);
         };
