@@ -7,7 +7,6 @@
 
 pub mod backup;
 pub mod bootstrap;
-pub mod child_process;
 pub mod clients;
 pub mod components;
 pub mod files;

@@ -10,3 +10,16 @@ pub mod node_cert_rotation;
 pub mod peer_tls;
 pub mod reloading;
 pub mod x509;
+
+use std::path::Path;
+use std::time::Duration;
+
+use component_base::BlockingQueue;
+
+/// The time that a request waits for the PKI directory.
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns a queue through which a request handler reads and writes the PKI directory `dir`.
+pub fn access_queue(dir: &Path) -> BlockingQueue {
+    BlockingQueue::new(&dir.display().to_string(), ACCESS_TIMEOUT)
+}

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// The environment variable that names systemd's socket.
-pub(crate) const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 
 /// Reports that this process is serving. Does nothing outside systemd.
 pub fn notify_ready() {

@@ -10,7 +10,9 @@ use clap::{ArgAction, Args, ValueEnum};
 use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::etcd_tls;
 use cluster::pki::peer_tls;
+use cluster::pki::reloading;
 use cluster::{process, systemd};
+use component_base::{Health, Tasks};
 use store::backup::RestoredState;
 use store::etcd::{self, EtcdServer, Limits, Listen, TlsSource};
 use store::{Bootstrap, Builder, Cluster, Exit, PeerTls, Store};
@@ -270,6 +272,8 @@ async fn serve(args: &StoreArgs) -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     etcd_flags::reject_unsupported_env(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))?;
     args.ignored_flags.report();
+    let tasks = Tasks::new(&Health::default());
+    reloading::start(&tasks)?;
     let store = args.builder().await?.start().await.map_err(|error| explain(args, error))?;
     let server = start_etcd_api(args, &store).await?;
     tracing::info!(

@@ -8,5 +8,6 @@ pub mod cleanup;
 mod dns_probe;
 pub mod host_network;
 pub mod lifecycle;
+pub mod processes;
 pub mod progress;
 mod worker_command;

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster::bootstrap::local_cluster::{Cluster, ClusterDir, Worker};
 use cluster::bootstrap::local_provisioning::{prepare, urls};
-use cluster::child_process::{Process, ProcessEvent, Supervisor};
 use cluster::clients::admin::Admin;
 use cluster::components::Component;
 use cluster::files;
@@ -19,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::host_network::{self, check_ports};
+use crate::processes::{Failure, Process, Processes};
 use crate::progress::Progress;
 use crate::{cleanup, dns_probe, worker_command};
 
@@ -51,10 +51,10 @@ pub async fn run_cluster(
 
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let (mut supervisor, mut events) = Supervisor::new();
+    let (processes, mut failures) = Processes::new();
     let outcome = tokio::select! {
-        outcome = start(masters, cluster_dir, cluster, &mut supervisor, progress) => outcome.map(|()| true),
-        error = first_exit(&mut events, progress) => Err(error),
+        outcome = start(masters, cluster_dir, cluster, &processes, progress) => outcome.map(|()| true),
+        error = first_failure(&mut failures) => Err(error),
         _ = terminate.recv() => Ok(false),
         _ = interrupt.recv() => Ok(false),
     };
@@ -65,7 +65,7 @@ pub async fn run_cluster(
             let mut renewal = tokio::time::interval(ADMIN_RENEWAL_INTERVAL);
             loop {
                 tokio::select! {
-                    Some(event) = events.recv() => report_event(&event, progress),
+                    Some(failure) = failures.recv() => report_failure(&failure, progress),
                     _ = renewal.tick() => renew_admin_if_due(cluster_dir, cluster, progress),
                     _ = terminate.recv() => break,
                     _ = interrupt.recv() => break,
@@ -78,7 +78,7 @@ pub async fn run_cluster(
     };
     let _ = fs::remove_file(cluster_dir.ready());
     progress.report("stopping");
-    supervisor.stop().await;
+    processes.stop().await;
     cleanup::clean(cluster_dir).await?;
     progress.report("stopped");
     outcome
@@ -86,22 +86,16 @@ pub async fn run_cluster(
 
 /// Waits for a process to exit or fail to start. During startup that is reported as an error rather than
 /// hidden by a restart.
-async fn first_exit(events: &mut mpsc::Receiver<ProcessEvent>, progress: &Progress) -> anyhow::Error {
-    match events.recv().await {
-        Some(ProcessEvent::Exited { name, status_text, log, .. }) => {
-            let log = log.unwrap_or_default();
-            let tail = log_tail(&log);
-            anyhow::anyhow!(
-                "{name} exited with {status_text} during cluster startup; last lines of {}:\n{tail}",
-                log.display()
-            )
-        }
-        Some(event @ ProcessEvent::StartFailed { .. }) => {
-            report_event(&event, progress);
-            anyhow::anyhow!("failed to start a cluster process")
-        }
-        None => std::future::pending().await,
-    }
+async fn first_failure(failures: &mut mpsc::Receiver<Failure>) -> anyhow::Error {
+    let Some(Failure { process, reason, .. }) = failures.recv().await else {
+        return std::future::pending().await;
+    };
+    let Process { name, log, .. } = process;
+    anyhow::anyhow!(
+        "{name} {reason} during cluster startup; last lines of {}:\n{}",
+        log.display(),
+        log_tail(&log)
+    )
 }
 
 fn log_tail(log: &Path) -> String {
@@ -110,18 +104,9 @@ fn log_tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
 
-fn report_event(event: &ProcessEvent, progress: &Progress) {
-    match event {
-        ProcessEvent::Exited { name, status_text, restart_in, .. } => {
-            progress.report(format!(
-                "{name} exited with {status_text}; restarting in {:.1} s",
-                restart_in.as_secs_f64()
-            ));
-        }
-        ProcessEvent::StartFailed { name, error } => {
-            progress.report(format!("failed to start {name}: {error}"))
-        }
-    }
+fn report_failure(failure: &Failure, progress: &Progress) {
+    let Failure { process, reason, restart_in } = failure;
+    progress.report(format!("{} {reason}; restarting in {:.1} s", process.name, restart_in.as_secs_f64()));
 }
 
 /// Locks the PID file and writes this process's PID to it. Fails if the cluster is already running.
@@ -153,7 +138,7 @@ fn worker_process(cluster_dir: &ClusterDir, cluster: &Cluster, worker: &Worker) 
     Process {
         name: worker.name.clone(),
         args: worker_command::process_args(cluster_dir, cluster, worker),
-        log: Some(cluster_dir.logs().join(format!("{}.log", worker.name))),
+        log: cluster_dir.logs().join(format!("{}.log", worker.name)),
         pid_file: dir.join("pid"),
         grace: WORKER_GRACE,
     }
@@ -164,11 +149,11 @@ async fn start(
     masters: Vec<Process>,
     cluster_dir: &ClusterDir,
     cluster: &Cluster,
-    supervisor: &mut Supervisor,
+    processes: &Processes,
     progress: &Progress,
 ) -> Result<()> {
     for master in masters {
-        supervisor.supervise(master);
+        processes.start(master);
     }
     let admin = Admin::for_cluster(cluster_dir, cluster)?;
     let deadline = Instant::now() + READY_WAIT;
@@ -184,7 +169,7 @@ async fn start(
     }
     for worker in &cluster.workers {
         fs::create_dir_all(cluster_dir.worker(&worker.name))?;
-        supervisor.supervise(worker_process(cluster_dir, cluster, worker));
+        processes.start(worker_process(cluster_dir, cluster, worker));
     }
     let components = cluster.components();
     if !components.has(Component::Cni) {

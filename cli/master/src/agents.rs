@@ -9,7 +9,6 @@ mod protocol;
 mod supervisor;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +16,16 @@ use std::time::Duration;
 use anyhow::Result;
 use apiserver::ApiServer;
 use client::HeldLease;
-use client::quarantine::Strikes;
-use cluster::bootstrap::multi_host;
 use cluster::networking::API_PORT;
 use cluster::pki::cluster_cas::api_bundle;
+use cluster::pki::reloading::Reloading;
+use component_base::{Impact, Job, Tasks};
 use controllers::kubernetes_service;
 use gateway::Gateway;
 use metrics::ControllerMetrics;
 use store::{Member, StoreHandle};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::join_endpoint::master_names;
 use crate::loopback::Loopback;
@@ -36,6 +34,15 @@ pub(crate) use protocol::Settings;
 use protocol::View;
 use supervisor::Supervisor;
 
+/// The name of the controller process among the master's jobs.
+pub(crate) const JOB_NAME: &str = "controllers";
+const INFORMERS: Job = Job::new(
+    "informers",
+    Impact::Warning,
+    "controllers act on stale objects; check that `kubectl get` can list the resource, and its webhook or APIService",
+);
+/// The remedy for the jobs that use only memory and the store.
+const REMEDY: &str = "check the host's CPU load, and restart this master if the problem persists";
 /// The interval at which a master without the leader lease rechecks it, in addition to change notifications.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The lowest default memory limit of the controller process.
@@ -46,64 +53,69 @@ pub(crate) fn default_memory_limit() -> u64 {
     (supervisor::proc_bytes("/proc/meminfo", "MemTotal:").unwrap_or(0) / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
 }
 
-/// The scheduler and controllers. Every master keeps their informer caches warm, but they only act on the
-/// master that holds the leader lease.
-pub(crate) struct Agents {
-    tasks: JoinSet<()>,
-    supervisor: Supervisor,
+/// Starts the scheduler and the controllers, and the jobs that inform them. Every master keeps their informer
+/// caches warm, but they only act on the master that holds the leader lease. The current runtime serves their
+/// requests.
+pub(crate) fn start(
+    settings: Settings,
+    server: &ApiServer,
+    store: &StoreHandle,
+    tasks: &Tasks,
+) -> Result<()> {
+    let ca_bundle = api_bundle(&settings.master.pki)?;
+    let lease = watch::Sender::new(None);
+    let ready = watch::Sender::new(BTreeSet::new());
+    let view = watch::Sender::new(View::default());
+
+    let (leader, sender) = (store.clone(), lease.clone());
+    tasks.spawn(Job::new("leader-lease", Impact::Degraded, REMEDY), move |task| {
+        let (leader, sender) = (leader.clone(), sender.clone());
+        async move {
+            follow_lease(|| held_lease(&leader), leader.leader_lease_changes(), sender).await;
+            task.finish();
+        }
+    });
+
+    let (members, names, held, live, sender) =
+        (store.clone(), settings.master.tls_sans.clone(), lease.subscribe(), ready.subscribe(), view.clone());
+    tasks.spawn(Job::new("controller-view", Impact::Degraded, REMEDY), move |task| {
+        let updates = update_view(members.clone(), names.clone(), held.clone(), live.clone(), sender.clone());
+        async move {
+            updates.await;
+            task.finish();
+        }
+    });
+
+    let (api, members, live) = (Loopback::new(server), store.clone(), ready.subscribe());
+    tasks.spawn(Job::new("events", Impact::Warning, REMEDY), move |_| {
+        events::record(api.clone(), members.clone(), live.clone())
+    });
+
+    let (members, trusted) = (store.clone(), ca_bundle.clone());
+    tasks.spawn(Job::new("master-probes", Impact::Degraded, REMEDY), move |_| {
+        probe_masters(members.clone(), trusted.clone(), ready.clone())
+    });
+
+    let (report, reports) = watch::channel(String::new());
+    server.add_metrics(Arc::new(ControllerMetrics { view: view.clone(), reports }));
+    let gateway = Gateway::new(server, view.subscribe(), report, tasks.health().register(INFORMERS));
+    let runtime = Handle::current();
+    let supervisor = Supervisor { settings, ca_bundle, store: store.clone(), gateway, runtime, view };
+    Ok(tasks.spawn_isolated(supervisor::JOB, move |task| supervisor.clone().run(task))?)
 }
 
-impl Agents {
-    /// Starts the master's own tasks on the current runtime, which will also serve the controller process.
-    pub(crate) fn start(settings: Settings, server: &ApiServer, store: StoreHandle) -> Result<Agents> {
-        let config = &settings.master;
-        let mut tasks = JoinSet::new();
-        let (sender, lease) = watch::channel(None);
-        let leader = store.clone();
-        tasks.spawn(follow_lease(move || held_lease(&leader), store.leader_lease_changes(), sender));
-        tasks.spawn(multi_host::sync_master_list(config.pki.clone(), store.clone()));
-        tasks.spawn(multi_host::renew_admin_periodically(config.pki.clone()));
-
-        let (found, live) = watch::channel(BTreeSet::new());
-        let members = store.clone();
-        // Only the lease holder publishes the endpoints, so the other masters do not probe.
-        let masters = move || match held_lease(&members) {
-            Some(_) => endpoints(members.status().members.iter().map(|(member, _)| member)),
-            None => Vec::new(),
-        };
-        let ca_bundle = Arc::new(api_bundle(&config.pki)?);
-        let trusted = ca_bundle.clone();
-        let is_ready = move |master| readiness::is_ready(master, trusted.current());
-        tasks.spawn(kubernetes_service::probe_masters(masters, is_ready, found));
-
-        let view = watch::Sender::new(View::default());
-        tasks.spawn(events::record(Loopback::new(server), store.clone(), live.clone()));
-        tasks.spawn(update_view(store.clone(), config.tls_sans.clone(), lease, live, view.clone()));
-        let (report, reports) = watch::channel(String::new());
-        server.add_metrics(Arc::new(ControllerMetrics { view: view.clone(), reports }));
-        let (gateway, runtime) = (Gateway::new(server, view.subscribe(), report), Handle::current());
-        let supervisor = Supervisor {
-            settings,
-            ca_bundle,
-            store,
-            gateway,
-            runtime,
-            view,
-            strikes: Strikes::default(),
-            child: None,
-        };
-        Ok(Agents { tasks, supervisor })
-    }
-
-    /// Keeps the controller process running. Must be polled on the main thread.
-    pub(crate) async fn supervise(&mut self) -> Infallible {
-        self.supervisor.run().await
-    }
-
-    pub(crate) async fn stop(mut self) {
-        self.supervisor.kill().await;
-        self.tasks.shutdown().await;
-    }
+/// Publishes the addresses of the ready masters. Only the lease holder needs them, so the others do not probe.
+async fn probe_masters(
+    store: StoreHandle,
+    ca_bundle: Reloading<String>,
+    ready: watch::Sender<BTreeSet<Ipv4Addr>>,
+) {
+    let masters = move || match held_lease(&store) {
+        Some(_) => endpoints(store.status().members.iter().map(|(member, _)| member)),
+        None => Vec::new(),
+    };
+    let is_ready = move |master| readiness::is_ready(master, ca_bundle.current());
+    kubernetes_service::probe_masters(masters, is_ready, ready).await;
 }
 
 /// Returns the masters' API endpoints that pods can reach, which excludes loopback addresses.

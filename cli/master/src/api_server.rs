@@ -1,6 +1,5 @@
 //! Configures a master's API server. The upstream counterpart is `cmd/kube-apiserver/app`.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +14,9 @@ use cluster::clients::certificates::CERTIFICATES_PATH;
 use cluster::clients::secrets_encrypt::SECRETS_ENCRYPT_PATH;
 use cluster::components::Component;
 use cluster::files;
-use cluster::pki::reloading::RELOAD_INTERVAL;
+use cluster::pki::reloading::Reloading;
 use cluster::pki::x509::{self, certificates};
+use component_base::Health;
 use network::Subnet;
 use registry::{ServiceRanges, SystemEnvironment};
 use rustls::pki_types::PrivateKeyDer;
@@ -46,6 +46,7 @@ pub(crate) async fn start_api_server(
     backups: &Arc<Backups>,
     audit: Option<Arc<dyn AuditSink>>,
     identity: &Identity,
+    health: &Health,
 ) -> Result<ApiServer> {
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
@@ -97,7 +98,7 @@ pub(crate) async fn start_api_server(
         nodes: Some(Arc::new(KubeletDialer::new(config)?)),
         front_proxy: Some(front_proxy::issue(&config.pki, OffsetDateTime::now_utc())?),
         audit,
-        health: Default::default(),
+        health: health.clone(),
         drain: DRAIN,
     })
     .await
@@ -105,20 +106,11 @@ pub(crate) async fn start_api_server(
     Ok(started)
 }
 
-/// Passes the CAs in `pki` to the API server whenever they change. Never returns.
-pub(crate) async fn follow_cas(server: &ApiServer, pki: &Path) -> Infallible {
-    let apply = |bundle: &str| -> Result<()> {
-        let front_proxy = front_proxy::issue(pki, OffsetDateTime::now_utc())?;
-        Ok(server.set_trust(x509::issuing_cas(certificates(bundle)?), front_proxy)?)
-    };
-    let read = || files::read_to_string(&pki.join("ca.crt")).ok();
-    let mut seen = read();
-    loop {
-        tokio::time::sleep(RELOAD_INTERVAL).await;
-        let Some(bundle) = read().filter(|bundle| Some(bundle) != seen.as_ref()) else { continue };
-        if let Err(error) = apply(&bundle) {
-            tracing::warn!(error = format!("{error:#}"), "invalid CA bundle; keeping the previous one");
-        }
-        seen = Some(bundle);
-    }
+/// Passes the CAs in `pki` to the API server whenever they change, until the result is dropped.
+pub(crate) fn follow_cas(server: Arc<ApiServer>, pki: &Path) -> Result<Reloading<()>> {
+    let pki = pki.to_owned();
+    Reloading::load(vec![pki.join("ca.crt")], move |bundle| {
+        let front_proxy = front_proxy::issue(&pki, OffsetDateTime::now_utc())?;
+        Ok(server.set_trust(x509::issuing_cas(certificates(&bundle[0])?), front_proxy)?)
+    })
 }

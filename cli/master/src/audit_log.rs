@@ -1,43 +1,42 @@
 //! The audit log backend: one JSON line per event, with size-based rotation and retention by count and age.
 //! The upstream counterpart is `k8s.io/apiserver/plugin/pkg/audit/log`.
 //!
-//! A dedicated thread does the blocking writes. Events reach it through a bounded queue; when the queue is
-//! full, requests block rather than go unaudited. Events that fail to be written are dropped, and the failure
-//! is logged at most once a minute.
+//! An isolated job does the blocking writes. Events reach it through a bounded queue; when the queue is full,
+//! requests block rather than go unaudited, and the master becomes unready. Events that fail to be written are dropped.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use apiserver::{AuditPolicy, AuditSink};
 use async_trait::async_trait;
+use component_base::{BlockingQueue, Impact, Job, Task, Tasks};
 use jiff::Timestamp;
 use serde_json::Value;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// The capacity of the event queue.
 const QUEUE_CAPACITY: usize = 4096;
 /// The total size of the queued events, which may include request and response bodies.
 const QUEUE_BYTES: u32 = 32 << 20;
-const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The time that a request may wait for room in the queue before the master is unready.
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The time after which a master gives up on opening the log at startup.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+const REMEDY: &str = "check that the file system of --audit-log-path responds and has free space";
+/// The grace period is the time for writing the queued events at exit.
+const WRITER: Job = Job::new("audit-log", Impact::Degraded, REMEDY).with_grace(Duration::from_secs(3));
+const QUEUE: Job = Job::new("audit-queue", Impact::Unready, REMEDY);
 
-enum Message {
-    Event(Vec<u8>, OwnedSemaphorePermit),
-    Stop,
-}
-
-/// An open audit log and its writer thread.
-pub(crate) struct AuditLog {
-    sink: Arc<Sink>,
-    writer: JoinHandle<()>,
-}
+/// A line, and its share of [`QUEUE_BYTES`].
+type Queued = (Vec<u8>, OwnedSemaphorePermit);
 
 struct Sink {
-    sender: mpsc::Sender<Message>,
+    sender: mpsc::Sender<Queued>,
+    queue: Task,
     free_bytes: Arc<Semaphore>,
     policy: Option<AuditPolicy>,
 }
@@ -48,9 +47,12 @@ impl AuditSink for Sink {
         let mut line = event.to_string().into_bytes();
         line.push(b'\n');
         let bytes = u32::try_from(line.len()).unwrap_or(u32::MAX).min(QUEUE_BYTES);
-        let Ok(permit) = Arc::clone(&self.free_bytes).acquire_many_owned(bytes).await else { return };
-        // The receiver is only dropped during shutdown.
-        let _ = self.sender.send(Message::Event(line, permit)).await;
+        let enqueue = async {
+            let Ok(permit) = Arc::clone(&self.free_bytes).acquire_many_owned(bytes).await else { return };
+            // The receiver is only closed during shutdown.
+            let _ = self.sender.send((line, permit)).await;
+        };
+        self.queue.expect_within(QUEUE_WAIT_MAX, "room in the queue; requests are blocked", enqueue).await;
     }
 
     fn policy(&self) -> Option<&AuditPolicy> {
@@ -58,36 +60,44 @@ impl AuditSink for Sink {
     }
 }
 
-impl AuditLog {
-    /// Opens the log file and starts the writer thread.
-    pub(crate) fn open(path: &Path, limits: Limits, policy: Option<AuditPolicy>) -> Result<AuditLog> {
-        let mut log = LogFile::open(path.to_owned(), limits)
-            .with_context(|| format!("failed to open audit log {}", path.display()))?;
-        let (sender, mut receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let writer = std::thread::Builder::new().name("audit-log".to_owned()).spawn(move || {
-            let mut last_error_log: Option<Instant> = None;
-            while let Some(Message::Event(line, _permit)) = receiver.blocking_recv() {
-                if let Err(error) = log.write(&line)
-                    && last_error_log.is_none_or(|at| at.elapsed() > ERROR_LOG_INTERVAL)
-                {
-                    last_error_log = Some(Instant::now());
-                    tracing::error!(path = %log.path.display(), %error, "failed to write audit log");
-                }
+/// Opens the log and returns the sink for the API server. When `tasks` stop, the queued events are flushed.
+pub(crate) async fn start(
+    path: &Path,
+    limits: Limits,
+    policy: Option<AuditPolicy>,
+    tasks: &Tasks,
+) -> Result<Arc<dyn AuditSink>> {
+    let owned = path.to_owned();
+    let opened = BlockingQueue::new("--audit-log-path", OPEN_TIMEOUT)
+        .run(move || LogFile::open(owned, limits))
+        .await?;
+    let log = opened.with_context(|| format!("failed to open audit log {}", path.display()))?;
+    let (sender, events) = mpsc::channel(QUEUE_CAPACITY);
+    let writer = Arc::new(Mutex::new((log, events)));
+    tasks.spawn_isolated(WRITER, move |task| {
+        let writer = writer.clone();
+        async move {
+            let (log, events) = &mut *writer.lock().await;
+            write_events(log, events, &task).await;
+        }
+    })?;
+    let free_bytes = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
+    Ok(Arc::new(Sink { sender, queue: tasks.health().register(QUEUE), free_bytes, policy }))
+}
+
+async fn write_events(log: &mut LogFile, events: &mut mpsc::Receiver<Queued>, task: &Task) {
+    loop {
+        let event = tokio::select! {
+            event = events.recv() => event,
+            () = task.stopping() => {
+                events.close();
+                events.recv().await
             }
-        })?;
-        let free_bytes = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
-        Ok(AuditLog { sink: Arc::new(Sink { sender, free_bytes, policy }), writer })
-    }
-
-    /// Returns the sink that the API server sends events to.
-    pub(crate) fn sink(&self) -> Arc<dyn AuditSink> {
-        self.sink.clone()
-    }
-
-    /// Flushes the queued events and stops the writer thread.
-    pub(crate) async fn stop(self) {
-        let _ = self.sink.sender.send(Message::Stop).await;
-        let _ = tokio::task::spawn_blocking(move || self.writer.join()).await;
+        };
+        let Some((line, _permit)) = event else { return task.finish() };
+        task.report(
+            log.write(&line).with_context(|| format!("failed to write audit log {}", log.path.display())),
+        );
     }
 }
 
@@ -245,12 +255,12 @@ mod tests {
         let dir = temp_dir("flush");
         let path = dir.join("logs").join("audit.log");
         let limits = Limits { bytes: 100 << 20, backups: 10, age: Duration::from_secs(30 * 24 * 3600) };
-        let log = AuditLog::open(&path, limits, None).expect("open log");
-        let sink = log.sink();
+        let tasks = Tasks::new(&component_base::Health::default());
+        let sink = start(&path, limits, None, &tasks).await.expect("open log");
         for number in 0..100 {
             sink.record(json!({ "number": number })).await;
         }
-        log.stop().await;
+        tasks.stop().await;
         let text = fs::read_to_string(&path).expect("read log");
         let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
         assert_eq!(lines.len(), 100);

@@ -1,6 +1,5 @@
 //! A master's part in backups: the schedule, and the endpoints behind `xebec snapshot`.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,6 +18,7 @@ use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::clients::backups::{BACKUP_STATUS_PATH, BackupStatus, RECOVERY_KEY_PATH, SNAPSHOT_PATH};
 use cluster::flags::backup::BackupArgs;
+use component_base::{Backoff, BlockingQueue, Impact, Job, Task, Tasks};
 use futures::stream::{self, BoxStream, StreamExt};
 use serde_json::{Value, json};
 use store::backup::BackupSource;
@@ -28,7 +28,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The delay before the first backup, and before a failed one is retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const PUBLISH_RETRY: Duration = Duration::from_millis(500);
+const PUBLISH_RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
+const JOB: Job =
+    Job::new("backups", Impact::Warning, "check that --backup-dir responds, is writable and has free space");
+/// The time without progress after which a backup to a directory is reported as stalled.
+const LOCAL_STALL_TIME: Duration = Duration::from_secs(15);
+/// The same for S3, where one part can take minutes on a slow link.
+const S3_STALL_TIME: Duration = Duration::from_secs(300);
 /// The space that a backup must leave on its disk, which the store may share.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Each download keeps the history that it covers from being freed.
@@ -42,6 +48,7 @@ pub(crate) struct Backups {
     trigger: Box<dyn Fn() -> LogIndex + Send + Sync>,
     store: Client,
     pki: PathBuf,
+    pki_files: BlockingQueue,
     series: Series,
     interval: Duration,
     /// Whether all masters write to the same place, so that only the leader lease holder does.
@@ -60,6 +67,7 @@ impl Backups {
             trigger: Box::new(store.snapshot_trigger()),
             store: store.client(),
             pki: config.pki.clone(),
+            pki_files: cluster::pki::access_queue(&config.pki),
             is_shared: cluster_dir.cluster().exists() || matches!(dir, Location::S3 { .. }),
             series: Series { dir, cluster: config.cluster_id.clone(), keep: args.backup_retention.into() },
             interval: args.backup_interval,
@@ -77,29 +85,33 @@ impl Backups {
         ]
     }
 
-    /// Publishes the first recovery key, then takes backups when they are due. Never returns.
-    pub(crate) async fn run(&self) -> Infallible {
+    /// Starts the job that publishes the first recovery key, and then takes backups when they are due.
+    pub(crate) fn start(self: Arc<Self>, tasks: &Tasks) -> io::Result<()> {
+        tasks.spawn_isolated(JOB, move |task| self.clone().run(task))
+    }
+
+    async fn run(self: Arc<Self>, task: Task) {
+        let mut backoff = PUBLISH_RETRY;
         while let Err(error) = self.publish_recovery_key().await {
             tracing::debug!(
                 error = format!("{error:#}"),
                 "failed to store the public recovery key; will retry"
             );
-            tokio::time::sleep(PUBLISH_RETRY).await;
+            backoff.wait().await;
         }
         if self.interval.is_zero() {
-            return std::future::pending().await;
+            return task.finish();
         }
+        let stall_time = match self.series.dir {
+            Location::Local(_) => LOCAL_STALL_TIME,
+            Location::S3 { .. } => S3_STALL_TIME,
+        };
+        let dir = self.series.dir.to_string();
         let mut delay = self.interval.min(CHECK_INTERVAL);
         loop {
             tokio::time::sleep(delay).await;
-            let outcome = self.take_if_due().await.map_err(|error| format!("{error:#}"));
-            if let Err(error) = &outcome
-                && self.status.borrow().error.is_none()
-            {
-                tracing::error!(error, "scheduled backup failed; will retry");
-            }
-            delay = outcome.clone().unwrap_or(self.interval.min(CHECK_INTERVAL));
-            self.status.send_modify(|status| status.error = outcome.err());
+            let outcome = task.expect_within(stall_time, &dir, self.take_if_due(&task)).await;
+            delay = task.report(outcome).unwrap_or(self.interval.min(CHECK_INTERVAL));
         }
     }
 
@@ -115,7 +127,7 @@ impl Backups {
 
     /// Returns the time until the next check. The directory is the only record of the schedule, so that restarts
     /// and leader changes neither skip nor repeat a backup.
-    async fn take_if_due(&self) -> Result<Duration> {
+    async fn take_if_due(&self, task: &Task) -> Result<Duration> {
         if self.is_shared && !self.store.handle().leader_lease().is_some_and(|lease| lease.is_self) {
             return Ok(self.interval.min(CHECK_INTERVAL));
         }
@@ -134,7 +146,8 @@ impl Backups {
         let (revision, chunks) = self.take().await?;
         let name = self.series.name(now, revision, "snapshot");
         let file = self.series.dir.join(&name);
-        file.write(chunks).await?;
+        let task = task.clone();
+        file.write(chunks.inspect(move |_| task.progress()).boxed()).await?;
         tracing::info!(%file, %revision, "backup saved");
         self.status.send_modify(|status| status.newest = Some(file.to_string()));
         self.series.prune(&name).await?;
@@ -160,7 +173,7 @@ impl Backups {
         // The read is linearizable, so it also brings this member up to date.
         self.store.get(STORE_KEY).await.context("this master has no quorum")?;
         let snapshot = self.source.snapshot();
-        Ok((snapshot.revision(), sealed::seal(snapshot, &self.pki).await?))
+        Ok((snapshot.revision(), sealed::seal(snapshot, &self.pki, &self.pki_files).await?))
     }
 }
 
@@ -218,7 +231,13 @@ impl ExtensionHandler for StatusHandler {
         let backups = &self.0;
         let range = store::Range::now(store::KeyRange::key(STORE_KEY));
         let stored = backups.store.handle().range_local(&range).map_err(unavailable)?.kvs.pop();
-        let recipient = Recipient::current(stored.as_ref().map(|kv| &kv.value[..]), &backups.pki);
+        let pki = backups.pki.clone();
+        let recipient = match stored {
+            Some(kv) => Recipient::current(Some(&kv.value), &pki),
+            None => {
+                backups.pki_files.run(move || Recipient::current(None, &pki)).await.map_err(unavailable)?
+            }
+        };
         let recovery_key = recipient.ok().map(|recipient| recipient.id());
         let status = BackupStatus { recovery_key, ..backups.status.borrow().clone() };
         serde_json::to_value(status).map_err(ApiError::internal)

@@ -1,6 +1,5 @@
 //! The endpoint behind `xebec certs`, from which workers also learn of a new CA. See [`cluster::pki::ca_rotation`].
 
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -13,7 +12,8 @@ use cluster::clients::certificates::{Bundle, PROBES_MAX, Report, Request};
 use cluster::files;
 use cluster::pki::ca_rotation::{self, Rotation};
 use cluster::pki::cluster_cas::api_bundle;
-use cluster::pki::reloading::{RELOAD_INTERVAL, Reloading};
+use cluster::pki::reloading::{RELOAD_INTERVAL, Reloading, reload_all};
+use component_base::BlockingQueue;
 use futures::future::join_all;
 use serde_json::Value;
 use store::StoreHandle;
@@ -30,14 +30,19 @@ pub(crate) struct CertificatesHandler {
     config: MasterConfig,
     store: StoreHandle,
     bundle: Reloading<String>,
-    /// Orders the changes of the files. It is held by the blocking task, which outlives a canceled request.
-    lock: Arc<Mutex<()>>,
+    /// Orders the changes of the files, including those of a canceled request.
+    files: BlockingQueue,
 }
 
 impl CertificatesHandler {
     pub(crate) fn new(config: &MasterConfig, store: StoreHandle) -> Result<CertificatesHandler> {
         let bundle = api_bundle(&config.pki)?;
-        Ok(CertificatesHandler { config: config.clone(), store, bundle, lock: Arc::default() })
+        Ok(CertificatesHandler {
+            config: config.clone(),
+            store,
+            bundle,
+            files: cluster::pki::access_queue(&config.pki),
+        })
     }
 
     async fn respond(&self, request: Request) -> Result<Report> {
@@ -46,10 +51,12 @@ impl CertificatesHandler {
             _ => Vec::new(),
         };
         let is_change = !matches!(request, Request::Status | Request::ProbeNodes { .. });
-        let (config, lock) = (self.config.clone(), self.lock.clone());
-        let report = tokio::task::spawn_blocking(move || {
-            let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
-            apply(&config, request)
+        let config = self.config.clone();
+        let report = self.files.run(move || {
+            let report = apply(&config, request);
+            // The reloading job reports what fails here.
+            let _ = reload_all();
+            report
         });
         let report = report.await??;
         if is_change {
@@ -61,7 +68,8 @@ impl CertificatesHandler {
 
     async fn probe(&self, nodes: &[(String, String, u16)]) -> Result<Vec<String>> {
         anyhow::ensure!(nodes.len() <= PROBES_MAX, "at most {PROBES_MAX} nodes can be probed at once");
-        let dialer = &KubeletDialer::for_signing_ca(&self.config)?;
+        let config = self.config.clone();
+        let dialer = &self.files.run(move || KubeletDialer::for_signing_ca(&config)).await??;
         let probes = nodes.iter().cloned().map(|(node, host, port)| async move {
             let address = NodeAddress { node, host, port };
             let dialed = tokio::time::timeout(PROBE_TIMEOUT, dialer.dial(&address)).await;

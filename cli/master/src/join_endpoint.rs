@@ -12,6 +12,7 @@ use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::master_join::{MasterJoin, MasterJoinRequest, MasterJoinResponse};
 use cluster::bootstrap::worker_join::{JoinRequest, JoinResponse};
 use cluster::pki::x509::{CertificateAuthority, Subject};
+use component_base::BlockingQueue;
 use controllers::certificates::signers::check_node_name;
 use registry::{DNS_ADDRESS_NUMBER, keys, store_errors};
 use store::{Consistency, KeyRange, Range, StoreHandle};
@@ -26,6 +27,7 @@ pub(crate) struct JoinHandler {
     store: StoreHandle,
     config: MasterConfig,
     master_tokens: Arc<MasterTokens>,
+    files: BlockingQueue,
 }
 
 impl JoinHandler {
@@ -35,7 +37,12 @@ impl JoinHandler {
         store: StoreHandle,
         master_tokens: Arc<MasterTokens>,
     ) -> JoinHandler {
-        JoinHandler { store, config: config.clone(), master_tokens }
+        JoinHandler {
+            store,
+            config: config.clone(),
+            master_tokens,
+            files: cluster::pki::access_queue(&config.pki),
+        }
     }
 
     async fn response(&self, body: &[u8]) -> Result<JoinResponse, ApiError> {
@@ -55,7 +62,9 @@ impl JoinHandler {
         }
         let now = time::OffsetDateTime::now_utc();
         // The CA may have been rotated since the last request.
-        let ca = CertificateAuthority::load(&self.config.pki, "ca").map_err(internal)?;
+        let pki = self.config.pki.clone();
+        let ca = self.files.run(move || CertificateAuthority::load(&pki, "ca")).await;
+        let ca = ca.map_err(ApiError::internal)?.map_err(internal)?;
         let certificate = ca
             .sign_request(&request.certificate_request, &node_subject(&request.node_name), now)
             .map_err(|error| bad(format!("{error:#}")))?;
@@ -68,8 +77,7 @@ impl JoinHandler {
         let (shared, members) = (self.config.pki.clone(), self.store.status().members);
         let describe = move || MasterJoinResponse::read(&shared, &members, has_node);
         // Read first, so that a failure leaves the token unused.
-        let mut response =
-            tokio::task::spawn_blocking(describe).await.map_err(ApiError::internal)?.map_err(internal)?;
+        let mut response = self.files.run(describe).await.map_err(ApiError::internal)?.map_err(internal)?;
         if request.dry_run {
             self.master_tokens.verify(&request.credential).await?;
             response.files.clear();

@@ -9,6 +9,7 @@ use serde_json::Value;
 use tower::ServiceExt;
 
 /// An in-process client with full access.
+#[derive(Clone)]
 pub(crate) struct Loopback(InProcess);
 
 impl Loopback {

@@ -1,21 +1,24 @@
 //! A master that is also a node (`--node`): it runs `xebec worker` as a supervised child process, so that a
 //! failure of the kubelet costs no Raft vote.
 
-use std::convert::Infallible;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Result;
+use async_trait::async_trait;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::worker_join;
-use cluster::child_process::{Process, ProcessEvent, Supervisor};
 use cluster::flags::node::NodeArgs;
 use cluster::pki::x509::{CA_LIFETIME, CertificateAuthority};
+use cluster::process::current_executable;
+use component_base::process::{Child, KILL_TIMEOUT, Launch, Program, supervise};
+use component_base::{Backoff, Impact, Job, Task, Tasks};
 use http::Method;
 use serde_json::json;
 use store::StoreHandle;
 use time::OffsetDateTime;
-use tokio::sync::mpsc;
 
 use crate::join_endpoint::{node_response, node_subject};
 use crate::loopback::Loopback;
@@ -23,77 +26,88 @@ use crate::loopback::Loopback;
 /// The key of the label and the default taint, as in kubeadm.
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
 const GRACE: Duration = Duration::from_secs(20);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+const WORKER: Job =
+    Job::new("worker", Impact::Degraded, "see the lines before `worker process stopped` in the master's log")
+        .with_grace(GRACE.saturating_add(KILL_TIMEOUT));
+/// The Node exists only once the worker has started containerd and registered.
+const LABEL: Job = Job::new("node-label", Impact::Warning, "check that the master's node has registered")
+    .tolerating(Duration::from_secs(120));
+const LABEL_RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
 /// The interval at which the label is restored, in case the Node was deleted and registered again.
 const RELABEL_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The worker process of a master.
-pub(crate) struct ColocatedNode {
-    name: String,
-    supervisor: Supervisor,
-    events: mpsc::Receiver<ProcessEvent>,
+/// Issues the node's credentials into `dir`, and runs the worker with the additional `flags` until `tasks` stop. Its
+/// pods keep running then.
+pub(crate) fn start(
+    config: &MasterConfig,
+    store: &StoreHandle,
+    dir: &Path,
+    node: &NodeArgs,
+    flags: &[String],
+    api: Loopback,
+    tasks: &Tasks,
+) -> Result<()> {
+    let name = config.member.name.clone();
+    worker_join::ensure_same_name(dir, &name)?;
+    let ca = CertificateAuthority::load(&config.pki, "ca")?;
+    // No token or CSR yields a certificate for a master's name, so this one must not need renewal.
+    let pair = ca.issue(&node_subject(&name), CA_LIFETIME, OffsetDateTime::now_utc())?;
+    worker_join::save(dir, &node_response(config, store, &ca, pair.cert.clone())?, &pair)?;
+
+    let servers: Vec<&str> = config.members.iter().map(|member| member.client_url.as_str()).collect();
+    let mut args = vec![
+        "worker".to_owned(),
+        "--colocated".to_owned(),
+        format!("--name={name}"),
+        format!("--dir={}", dir.display()),
+        format!("--node-ip={}", config.advertised_ip()?),
+        format!("--server={}", servers.join(",")),
+    ];
+    args.extend(node.node_taint.is_empty().then(|| format!("--node-taint={ROLE}:NoSchedule")));
+    args.extend(node.to_args().into_iter().chain(flags.iter().cloned()));
+    let worker = Worker { args, pid_file: dir.join("pid") };
+    tasks.spawn(WORKER, move |task| {
+        let mut worker = worker.clone();
+        async move { supervise(&mut worker, RESTART, GRACE, &task).await }
+    });
+    tasks.spawn(LABEL, move |task| label(api.clone(), name.clone(), task));
+    Ok(())
 }
 
-impl ColocatedNode {
-    /// Issues the node's credentials into `dir` and starts the worker with the additional `flags`.
-    pub(crate) fn start(
-        config: &MasterConfig,
-        store: &StoreHandle,
-        dir: &Path,
-        node: &NodeArgs,
-        flags: &[String],
-    ) -> Result<ColocatedNode> {
-        let name = config.member.name.clone();
-        worker_join::ensure_same_name(dir, &name)?;
-        let ca = CertificateAuthority::load(&config.pki, "ca")?;
-        // No token or CSR yields a certificate for a master's name, so this one must not need renewal.
-        let pair = ca.issue(&node_subject(&name), CA_LIFETIME, OffsetDateTime::now_utc())?;
-        worker_join::save(dir, &node_response(config, store, &ca, pair.cert.clone())?, &pair)?;
+#[derive(Clone)]
+struct Worker {
+    args: Vec<String>,
+    pid_file: PathBuf,
+}
 
-        let servers: Vec<&str> = config.members.iter().map(|member| member.client_url.as_str()).collect();
-        let mut args = vec![
-            "worker".to_owned(),
-            "--colocated".to_owned(),
-            format!("--name={name}"),
-            format!("--dir={}", dir.display()),
-            format!("--node-ip={}", config.advertised_ip()?),
-            format!("--server={}", servers.join(",")),
-        ];
-        args.extend(node.node_taint.is_empty().then(|| format!("--node-taint={ROLE}:NoSchedule")));
-        args.extend(node.to_args().into_iter().chain(flags.iter().cloned()));
-        let (mut supervisor, events) = Supervisor::new();
-        supervisor.supervise(Process {
-            name: name.clone(),
-            args,
-            log: None,
-            pid_file: dir.join("pid"),
-            grace: GRACE,
-        });
-        Ok(ColocatedNode { name, supervisor, events })
+#[async_trait]
+impl Program for Worker {
+    async fn start(&mut self) -> io::Result<Child> {
+        let mut command = Command::new(current_executable());
+        command.args(&self.args).stdin(Stdio::null());
+        Child::spawn(Launch { command, log: None, pid_file: Some(self.pid_file.clone()) }).await
     }
 
-    /// Gives the Node its role label, which a kubelet may not set, and logs the worker's failures.
-    pub(crate) async fn maintain(node: Option<&mut ColocatedNode>, api: Loopback) -> Infallible {
-        let Some(node) = node else { return std::future::pending().await };
-        let (path, patch) =
-            (format!("/api/v1/nodes/{}", node.name), json!({"metadata": {"labels": {ROLE: ""}}}));
-        loop {
-            let is_labeled = api.send(Method::PATCH, &path, &patch).await.is_success();
-            let delay = if is_labeled { RELABEL_INTERVAL } else { RETRY_DELAY };
-            match tokio::time::timeout(delay, node.events.recv()).await {
-                Ok(Some(ProcessEvent::Exited { status_text, restart_in, .. })) => {
-                    tracing::error!(status = status_text, ?restart_in, "worker process stopped");
-                }
-                Ok(Some(ProcessEvent::StartFailed { error, .. })) => {
-                    tracing::error!(error, "failed to start the worker process");
-                }
-                Ok(None) | Err(_) => {}
-            }
+    fn failed(&mut self, reason: &str, restart_in: Duration) {
+        tracing::error!(reason, ?restart_in, "worker process stopped");
+    }
+}
+
+/// Gives the Node its role label, which a kubelet may not set.
+async fn label(api: Loopback, name: String, task: Task) {
+    let path = format!("/api/v1/nodes/{name}");
+    let patch = json!({"metadata": {"labels": {ROLE: ""}}});
+    let mut backoff = LABEL_RETRY;
+    loop {
+        let status = api.send(Method::PATCH, &path, &patch).await;
+        if status.is_success() {
+            task.succeed();
+            backoff.reset();
+            tokio::time::sleep(RELABEL_INTERVAL).await;
+        } else {
+            task.fail(&format!("PATCH {path} failed with {status}"));
+            backoff.wait().await;
         }
-    }
-
-    /// Stops the worker. Its pods keep running.
-    pub(crate) async fn stop(self) {
-        self.supervisor.stop().await;
     }
 }

@@ -1,7 +1,6 @@
 //! A master's part in the encryption of Secrets: the endpoint behind `xebec secrets-encrypt`, and the loop that
 //! re-encrypts. See [`registry::encryption`].
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +11,20 @@ use apiserver::ExtensionHandler;
 use async_trait::async_trait;
 use cluster::clients::secrets_encrypt::{Report, Request};
 use cluster::pki::encryption_keys;
+use component_base::{BlockingQueue, Impact, Job, Task, Tasks};
 use registry::encryption::{Encryption, Policy};
 use store::StoreHandle;
 use tokio::sync::{Mutex, Notify};
 
 /// The interval at which the key file is reloaded and the lease holder looks for Secrets to rewrite.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Re-encryption fails briefly when the lease moves, so only a second failure counts.
+const JOB: Job = Job::new(
+    "secrets-encryption",
+    Impact::Degraded,
+    "check the file `encryption-keys` in the PKI directory, and run `xebec secrets-encrypt status`",
+)
+.tolerating(INTERVAL.saturating_add(Duration::from_secs(2)));
 
 /// The encryption layer together with the key file that it was loaded from.
 pub(crate) struct SecretsEncryption {
@@ -25,6 +32,7 @@ pub(crate) struct SecretsEncryption {
     raw: StoreHandle,
     /// The PKI directory. The lock orders changes and reloads of the key file.
     pki: Mutex<PathBuf>,
+    files: BlockingQueue,
     /// Notified when a client waits for re-encryption.
     awaited: Notify,
 }
@@ -33,7 +41,14 @@ impl SecretsEncryption {
     /// Loads the root keys from `pki`.
     pub(crate) fn load(pki: PathBuf, raw: StoreHandle) -> Result<Arc<SecretsEncryption>> {
         let encryption = Encryption::new(raw.clone(), encryption_keys::load(&pki)?);
-        Ok(Arc::new(SecretsEncryption { encryption, raw, pki: Mutex::new(pki), awaited: Notify::new() }))
+        let files = cluster::pki::access_queue(&pki);
+        Ok(Arc::new(SecretsEncryption {
+            encryption,
+            raw,
+            files,
+            pki: Mutex::new(pki),
+            awaited: Notify::new(),
+        }))
     }
 
     /// Returns the store as the API server must see it.
@@ -41,15 +56,14 @@ impl SecretsEncryption {
         self.encryption.store()
     }
 
-    /// Keeps the stored Secrets in line with the policy. Never returns.
-    pub(crate) async fn maintain(&self) -> Infallible {
-        let mut last_error = None;
+    /// Starts the job that keeps the stored Secrets in line with the policy.
+    pub(crate) fn start(self: Arc<Self>, tasks: &Tasks) -> std::io::Result<()> {
+        tasks.spawn_isolated(JOB, move |task| self.clone().maintain(task))
+    }
+
+    async fn maintain(self: Arc<Self>, task: Task) {
         loop {
-            let error = self.reconcile().await.err().map(|error| format!("{error:#}"));
-            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                tracing::warn!(error, "failed to maintain the encryption of Secrets; will retry");
-            }
-            last_error = error;
+            task.report(self.reconcile().await);
             let _ = tokio::time::timeout(INTERVAL, self.awaited.notified()).await;
         }
     }
@@ -79,7 +93,7 @@ impl SecretsEncryption {
                 let pki = self.pki.lock().await;
                 let dir = pki.clone();
                 let add = move || encryption_keys::add(&dir, key).and_then(|()| encryption_keys::load(&dir));
-                let added = tokio::task::spawn_blocking(add).await.map_err(ApiError::internal)?;
+                let added = self.files.run(add).await.map_err(ApiError::internal)?;
                 self.encryption.set_keyring(added.map_err(|error| ApiError::internal(format!("{error:#}")))?);
             }
             Request::SetPolicy { policy, expected } => {

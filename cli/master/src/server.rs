@@ -5,18 +5,21 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use apiserver::AuditPolicy;
+use apiserver::{AuditPolicy, AuditSink};
 use clap::Args;
 use cluster::bootstrap::master_config::{MasterConfig, listen_error_context};
-use cluster::bootstrap::wiped_master_rejoin;
+use cluster::bootstrap::{multi_host, wiped_master_rejoin};
 use cluster::flags::backup::BackupArgs;
 use cluster::flags::node_monitor::NodeMonitorArgs;
 use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::ServingCertificates;
+use cluster::pki::reloading;
 use cluster::{files, process, systemd};
+use component_base::{Health, Tasks};
 use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use store::{Exit, Store};
@@ -24,20 +27,17 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::context::TokioContext;
 
-use crate::agents::{self, Agents};
 use crate::api_server::{follow_cas, start_api_server};
-use crate::api_watchdog::ApiWatchdog;
-use crate::audit_log::{AuditLog, Limits};
+use crate::audit_log::{self, Limits};
 use crate::backups::Backups;
 use crate::etcd_api;
 use crate::flags::identity::IdentityArgs;
 use crate::loopback::Loopback;
-use crate::node::ColocatedNode;
 use crate::readiness;
 use crate::runtimes::{Runtimes, tune_process};
 use crate::secrets_encryption::SecretsEncryption;
 use crate::standalone::{self, StandaloneArgs};
-use crate::virtual_ip::VirtualIpHolder;
+use crate::{agents, api_watchdog, virtual_ip};
 
 /// Run a master: create a cluster, join one, or start again on existing data.
 ///
@@ -102,7 +102,8 @@ struct AuditLogArgs {
 
 impl AuditLogArgs {
     /// Opens the audit log, or returns `None` if auditing is disabled.
-    fn open(&self) -> Result<Option<AuditLog>> {
+    async fn open(&self, tasks: &Tasks) -> Result<Option<Arc<dyn AuditSink>>> {
+        let Some(path) = &self.audit_log_path else { return Ok(None) };
         let limits = Limits {
             bytes: self.audit_log_maxsize.max(1).saturating_mul(1024 * 1024),
             backups: self.audit_log_maxbackup,
@@ -113,7 +114,7 @@ impl AuditLogArgs {
                 .with_context(|| format!("invalid --audit-policy-file {}", path.display()))
         });
         let policy = policy.transpose()?;
-        self.audit_log_path.as_deref().map(|path| AuditLog::open(path, limits, policy)).transpose()
+        Ok(Some(audit_log::start(path, limits, policy, tasks).await?))
     }
 }
 
@@ -158,10 +159,18 @@ async fn serve(
     runtimes: &Runtimes,
     is_first_start: bool,
 ) -> Result<()> {
+    let health = Health::default();
+    // The groups of jobs, in the order in which they stop: the node needs the controllers to shut down its pods, and
+    // the API server and the store need the last group.
+    let node_jobs = Tasks::new(&health);
+    let jobs = Tasks::new(&health);
+    let last_jobs = Tasks::new(&health);
+    reloading::start(&last_jobs)?;
+    let audit = args.audit.open(&last_jobs).await?;
+    let identity = args.identity.load().await?;
+    // Until here a signal ends the process, even if one of those files hangs.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let audit = args.audit.open()?;
-    let identity = args.identity.load().await?;
     let store = tokio::select! {
         started = TokioContext::new(wiped_master_rejoin::start_member(config, &args.timeouts), runtimes.store.handle().clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.
@@ -170,19 +179,14 @@ async fn serve(
     };
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
     let backups = Backups::new(config, &args.backup, &store)?;
-    let server = start_api_server(
-        config,
-        &store,
-        encryption.clone(),
-        &backups,
-        audit.as_ref().map(AuditLog::sink),
-        &identity,
-    )
-    .await?;
+    let server =
+        start_api_server(config, &store, encryption.clone(), &backups, audit, &identity, &health).await?;
+    let server = Arc::new(server);
+    let _cas = follow_cas(server.clone(), &config.pki)?;
     server.publish_flags(args.published_flags.clone());
     server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
-    let virtual_ip = VirtualIpHolder::start(config, &server, store.handle())?;
-    let mut node = args.standalone.node(config, &store.handle())?;
+    virtual_ip::start(config, &server, store.handle(), &last_jobs)?;
+    args.standalone.start_node(config, &store.handle(), Loopback::new(&server), &node_jobs)?;
     let etcd = match args.etcd {
         true => Some(etcd_api::start(config, &store).await.with_context(|| listen_error_context(config))?),
         false => None,
@@ -193,39 +197,34 @@ async fn serve(
         node_monitor_grace: args.nodes.node_monitor_grace_period,
         memory_limit: memory_limit.unwrap_or_else(agents::default_memory_limit),
     };
-    let mut agents = {
-        // Tasks spawned while this guard is held run on the agents' runtime.
-        let _guard = runtimes.agents.enter();
-        Agents::start(settings, &server, store.handle())?
-    };
-    let watchdog = ApiWatchdog::start(config, store.client(), runtimes.store.handle())?;
+    backups.start(&jobs)?;
+    encryption.start(&jobs)?;
+    identity.start(&jobs)?;
+    multi_host::maintain_admin_kubeconfig(&config.pki, store.handle(), &jobs)?;
+    {
+        let _runtime = runtimes.agents.enter();
+        agents::start(settings, &server, &store.handle(), &jobs)?;
+    }
+    {
+        // The watchdog must keep running when the API server's threads do not.
+        let _runtime = runtimes.store.enter();
+        api_watchdog::start(config, store.client(), &jobs)?;
+    }
     let exit = tokio::select! {
         _ = terminate.recv() => None,
         _ = interrupt.recv() => None,
         exit = store.wait() => Some(exit),
-        never = agents.supervise() => match never {},
-        never = backups.run() => match never {},
-        never = encryption.maintain() => match never {},
-        never = follow_cas(&server, &config.pki) => match never {},
-        never = identity.reload() => match never {},
         never = finish_startup(config, args, &store, is_first_start) => match never {},
-        never = ColocatedNode::maintain(node.as_mut(), Loopback::new(&server)) => match never {},
         never = readiness::announce(store.handle(), &config.member) => match never {},
     };
-    if let Some(node) = node {
-        node.stop().await;
-    }
-    watchdog.stop().await;
-    agents.stop().await;
+    node_jobs.stop().await;
+    jobs.stop().await;
     if let Some(etcd) = etcd {
         etcd.shutdown().await;
     }
     server.shutdown().await;
-    if let Some(audit) = audit {
-        audit.stop().await;
-    }
     store.shutdown().await;
-    virtual_ip.stop().await;
+    last_jobs.stop().await;
     match exit {
         None => Ok(()),
         Some(Exit::RestartRequested) => Err(process::reexec()),

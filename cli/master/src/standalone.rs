@@ -20,14 +20,16 @@ use cluster::flags::node::NodeArgs;
 use cluster::networking::{API_PORT, Networking, resolve};
 use cluster::pki::{ca_rotation, join_token, x509};
 use cluster::{files, process, systemd};
+use component_base::Tasks;
 use http::Uri;
 use http::uri::Authority;
 use jiff::Timestamp;
 use store::{MemberKind, Store, StoreHandle};
 use time::OffsetDateTime;
 
+use crate::loopback::Loopback;
 use crate::master_tokens::{DEFAULT_TTL, MasterTokens};
-use crate::node::ColocatedNode;
+use crate::node;
 
 /// The IDs of the flags that do not apply to a master of `xebec up`.
 pub(crate) const FLAGS: [&str; 19] = [
@@ -311,12 +313,18 @@ impl StandaloneArgs {
     }
 
     /// Starts the node of this master, if it has one.
-    pub(crate) fn node(&self, config: &MasterConfig, store: &StoreHandle) -> Result<Option<ColocatedNode>> {
-        let start = || {
-            let dir = std::path::absolute(&self.dir)?.join("worker");
-            ColocatedNode::start(config, store, &dir, &self.node_args, &self.worker_arg)
-        };
-        self.node.then(start).transpose()
+    pub(crate) fn start_node(
+        &self,
+        config: &MasterConfig,
+        store: &StoreHandle,
+        api: Loopback,
+        tasks: &Tasks,
+    ) -> Result<()> {
+        if !self.node {
+            return Ok(());
+        }
+        let dir = std::path::absolute(&self.dir)?.join("worker");
+        node::start(config, store, &dir, &self.node_args, &self.worker_arg, api, tasks)
     }
 
     /// Warns about the number of voters. On the first start, also prints the command that joins the next master.

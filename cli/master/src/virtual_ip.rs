@@ -4,6 +4,7 @@
 //! holder is served or fails. The address has a lifetime, so the kernel takes it from a killed or paused process.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -11,14 +12,14 @@ use apiserver::ApiServer;
 use cluster::bootstrap::master_config::{MasterConfig, VirtualIp};
 use cluster::bootstrap::preflight;
 use cluster::networking::API_PORT;
+use component_base::{Impact, Job, Task, Tasks};
 use network::arp::Announcer;
 use network::{Links, Subnet};
 use nix::sys::socket::{setsockopt, sockopt};
 use store::StoreHandle;
 use tokio::net::TcpSocket;
-use tokio::task::JoinSet;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 const LIFETIME_SECONDS: u32 = 2;
 /// The interval at which the holder renews and announces the address.
@@ -28,48 +29,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of times per term that a redirection is written. The later ones override a delayed write by the
 /// previous holder.
 const REDIRECTIONS_PER_TERM: u32 = 3;
+const STALL_TIME: Duration = Duration::from_secs(10);
 const BACKLOG: u32 = 1024;
 
-/// The task that holds the virtual IP while this master holds the leader lease.
-pub(crate) struct VirtualIpHolder {
-    task: JoinSet<()>,
-    stop: CancellationToken,
-}
+const JOB: Job = Job::new(
+    "virtual-ip",
+    Impact::Degraded,
+    "check the link of --vip; the masters' own addresses still work",
+)
+.with_grace(Duration::from_secs(LIFETIME_SECONDS as u64));
 
-impl VirtualIpHolder {
-    /// Starts the task, if the cluster has a virtual IP.
-    pub(crate) fn start(
-        config: &MasterConfig,
-        server: &ApiServer,
-        store: StoreHandle,
-    ) -> Result<VirtualIpHolder> {
-        let mut holder = VirtualIpHolder { task: JoinSet::new(), stop: CancellationToken::new() };
-        let mechanism = match config.virtual_ip.clone() {
-            None => return Ok(holder),
-            Some(VirtualIp::OnLink(address)) => {
-                if !config.api_addresses.iter().any(|own| own.ip().is_unspecified() || own.ip() == address) {
-                    server.listen(
-                        listen(address).with_context(|| format!("failed to listen on --vip {address}"))?,
-                    );
-                }
-                let link = preflight::virtual_ip_link(address, config.advertised_ip()?)?;
-                let arp = Announcer::open().context("--vip requires root")?;
-                Mechanism::OnLink { address, link, links: Links::open(None)?, arp }
+/// Holds the virtual IP, if the cluster has one, while this master holds the leader lease. It is released when
+/// `tasks` stop.
+pub(crate) fn start(
+    config: &MasterConfig,
+    server: &ApiServer,
+    store: StoreHandle,
+    tasks: &Tasks,
+) -> Result<()> {
+    let mechanism = match config.virtual_ip.clone() {
+        None => return Ok(()),
+        Some(VirtualIp::OnLink(address)) => {
+            if !config.api_addresses.iter().any(|own| own.ip().is_unspecified() || own.ip() == address) {
+                server
+                    .listen(listen(address).with_context(|| format!("failed to listen on --vip {address}"))?);
             }
-            Some(VirtualIp::Redirected { address, table }) => {
-                let to = SocketAddrV4::new(config.advertised_ip()?, API_PORT);
-                Mechanism::Redirected { from: Subnet::new(address, 32)?, to, table, term: 0, writes: 0 }
-            }
-        };
-        holder.task.spawn(follow_lease(mechanism, store, holder.stop.clone()));
-        Ok(holder)
-    }
-
-    /// Releases the address.
-    pub(crate) async fn stop(self) {
-        self.stop.cancel();
-        self.task.join_all().await;
-    }
+            let link = preflight::virtual_ip_link(address, config.advertised_ip()?)?;
+            let arp = Announcer::open().context("--vip requires root")?;
+            Mechanism::OnLink { address, link, links: Links::open(None)?, arp }
+        }
+        Some(VirtualIp::Redirected { address, table }) => {
+            let to = SocketAddrV4::new(config.advertised_ip()?, API_PORT);
+            Mechanism::Redirected { from: Subnet::new(address, 32)?, to, table, term: 0, writes: 0 }
+        }
+    };
+    let mechanism = Arc::new(Mutex::new(mechanism));
+    tasks.spawn(JOB, move |task| follow_lease(mechanism.clone(), store.clone(), task));
+    Ok(())
 }
 
 /// Listens on an address that this host does not have yet.
@@ -118,29 +114,31 @@ impl Mechanism {
     }
 }
 
-async fn follow_lease(mut mechanism: Mechanism, store: StoreHandle, stop: CancellationToken) {
+async fn follow_lease(mechanism: Arc<Mutex<Mechanism>>, store: StoreHandle, task: Task) {
+    let mut mechanism = mechanism.lock().await;
     let mut changes = store.leader_lease_changes();
-    let (mut renewed, mut is_failing, mut is_stopping) = (None::<Instant>, false, false);
+    let mut renewed: Option<Instant> = None;
     loop {
-        let lease = store.leader_lease().filter(|lease| lease.is_self && !lease.remaining.is_zero());
-        let result = match lease.filter(|_| !is_stopping) {
+        match store.leader_lease().filter(|lease| lease.is_self && !lease.remaining.is_zero()) {
             Some(lease) if renewed.is_none_or(|at| at.elapsed() >= RENEW_INTERVAL) => {
                 renewed = Some(Instant::now());
-                Some(mechanism.hold(lease.term.0).await)
+                task.report(task.expect_within(STALL_TIME, "the kernel", mechanism.hold(lease.term.0)).await);
             }
-            None if renewed.take().is_some() => Some(mechanism.release().await),
-            _ => None,
-        };
-        if let Some(result) = result {
-            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
-            if let (Err(error), false) = (result, was_failing) {
-                tracing::error!(error = format!("{error:#}"), "failed to update the virtual IP");
+            None if renewed.is_some() => {
+                renewed = None;
+                // The address expires by itself, so a failure does not last.
+                task.report(mechanism.release().await);
+                task.succeed();
             }
+            _ => {}
         }
-        if is_stopping {
-            return;
+        tokio::select! {
+            () = task.stopping() => break,
+            Ok(()) = changes.changed() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
-        let changed = stop.run_until_cancelled(tokio::time::timeout(POLL_INTERVAL, changes.changed())).await;
-        is_stopping = matches!(changed, None | Some(Ok(Err(_))));
+    }
+    if renewed.is_some() {
+        task.report(mechanism.release().await);
     }
 }

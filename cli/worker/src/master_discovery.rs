@@ -12,6 +12,7 @@ use cluster::clients::certificates::{Bundle, CERTIFICATES_PATH};
 use cluster::files;
 use cluster::networking::API_PORT;
 use cluster::pki::x509;
+use component_base::{Health, Impact, Job};
 use http::{Request, Uri};
 use tokio::sync::watch;
 
@@ -42,7 +43,10 @@ pub(crate) async fn discover_masters(
     mut response: JoinResponse,
     connection: &Connection,
     ca: &watch::Sender<String>,
+    health: &Health,
 ) {
+    let remedy = "check that the worker's directory is writable";
+    let task = health.register(Job::new("master-discovery", Impact::Warning, remedy));
     for round in 1_u64.. {
         tokio::time::sleep(INTERVAL).await;
         let bundle = ca_bundle(connection).await.filter(|bundle| *bundle != response.ca);
@@ -59,8 +63,7 @@ pub(crate) async fn discover_masters(
             connection.set_servers(servers);
             files::write_json(&dir.join("cluster.json"), &updated)
         });
-        if let Err(error) = saved {
-            tracing::warn!(error = format!("{error:#}"), "failed to save the list of masters and CAs");
+        if task.report(saved.context("failed to save the list of masters and CAs")).is_none() {
             continue;
         }
         if updated.ca != response.ca {

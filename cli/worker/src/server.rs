@@ -37,6 +37,8 @@ use crate::shutdown;
 /// The time to wait for a master at startup before running static pods without one.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
 const DEFAULT_REGISTRIES: &str = "/etc/xebec/registries.yaml";
+/// The time that file system calls in progress get at exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The listen address of the node's DNS server, on the loopback interface. NodeLocal DNSCache uses the same
 /// address.
@@ -83,11 +85,11 @@ pub fn run(args: &WorkerArgs) -> Result<()> {
         Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    runtime.block_on(if args.teardown {
-        futures::future::Either::Left(tear_down(args))
-    } else {
-        futures::future::Either::Right(serve(args))
-    })
+    let outcome =
+        if args.teardown { runtime.block_on(tear_down(args)) } else { runtime.block_on(serve(args)) };
+    // Dropping the runtime would wait for calls that hang on a volume.
+    runtime.shutdown_timeout(EXIT_TIMEOUT);
+    outcome
 }
 
 async fn serve(args: &WorkerArgs) -> Result<()> {
@@ -127,6 +129,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     client::metrics::extend(store::register_process_metrics);
     // The kubelet and the proxy share informers, so the node receives each pod event once.
     let informers = Arc::new(Informers::new(connection.client()));
+    client::metrics::extend(|registry| registry.register_collector(Box::new(informers.health().clone())));
     let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert, ca.subscribe())?;
     kubelet_config.link_subnet = match args.always_overlay {
         true => Some(Subnet::new(ip, 32)?),
@@ -155,6 +158,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         client: connection.client(),
         ca: ca.subscribe(),
         is_colocated: args.colocated,
+        health: informers.health(),
     };
     let client_rotation =
         rotator.rotate(Purpose::Client, certificates.client, |pem| Ok(connection.set_tls(&tls(pem))?));
@@ -170,7 +174,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         exited = components.join_next() => exited,
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),
-        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca) => None,
+        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca, informers.health()) => None,
     };
     stop.cancel();
     let mut outcome = first.transpose()?.unwrap_or(Ok(()));

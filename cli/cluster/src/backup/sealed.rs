@@ -20,6 +20,7 @@ use age::{DecryptError, Decryptor, EncryptError, Encryptor};
 use age_core::format::{FileKey, Stanza};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use component_base::BlockingQueue;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use registry::encryption::POLICY_KEY;
 use store::Revision;
@@ -67,10 +68,14 @@ impl age::Recipient for Label {
 }
 
 /// Returns a backup of `snapshot` and of the PKI directory `pki`. It is encoded and encrypted on a blocking thread
-/// as it is read, a chunk at a time, and that thread ends once the stream is dropped.
-pub async fn seal(snapshot: Snapshot, pki: &Path) -> Result<BoxStream<'static, io::Result<Bytes>>> {
+/// as it is read, a chunk at a time, and that thread ends once the stream is dropped. `files` reads the directory.
+pub async fn seal(
+    snapshot: Snapshot,
+    pki: &Path,
+    files: &BlockingQueue,
+) -> Result<BoxStream<'static, io::Result<Bytes>>> {
     let pki = pki.to_owned();
-    let sealer = tokio::task::spawn_blocking(move || Sealer::new(snapshot, &pki)).await??;
+    let sealer = files.run(move || Sealer::new(snapshot, &pki)).await??;
     let (writer, reader) = tokio::io::duplex(2 * CHUNK_BYTES);
     let mut writer = SyncIoBridge::new(writer);
     let task = tokio::task::spawn_blocking(move || sealer.write(&mut writer));
@@ -221,7 +226,7 @@ mod tests {
         let store = Store::builder(tmp.path().join("data")).start().await?;
         store.ready().await?;
         let revision = store.put("key", "plain".repeat(CHUNK_BYTES / 4)).await?;
-        let chunks = seal(store.backup_source().snapshot(), &pki).await?;
+        let chunks = seal(store.backup_source().snapshot(), &pki, &crate::pki::access_queue(&pki)).await?;
         let file: Vec<u8> = chunks.map_ok(Vec::from).try_concat().await?;
         store.shutdown().await;
         assert!(!file.windows(10).any(|window| window == b"plainplain"));

@@ -108,7 +108,13 @@ pub async fn from_data_dir(data_dir: &Path) -> Result<BackupFile> {
 
 async fn encode(state: &State, pki: Option<PathBuf>) -> Result<BackupFile> {
     let bytes = match &pki {
-        Some(pki) => sealed::seal(state.snapshot(), pki).await?.map_ok(Vec::from).try_concat().await?,
+        Some(pki) => {
+            sealed::seal(state.snapshot(), pki, &crate::pki::access_queue(pki))
+                .await?
+                .map_ok(Vec::from)
+                .try_concat()
+                .await?
+        }
         None => state.encode(Format::Native).await?,
     };
     let backup = verify(bytes, pki)?;

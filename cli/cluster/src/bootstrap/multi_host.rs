@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::names;
+use component_base::{Impact, Job, Task, Tasks};
 use serde::{Deserialize, Serialize};
 use store::{ANONYMOUS, Member, MemberId, MemberKind, StoreHandle};
 use time::OffsetDateTime;
@@ -242,53 +243,48 @@ pub fn addresses<'a>(members: impl IntoIterator<Item = &'a Member>) -> BTreeMap<
     named.collect()
 }
 
-/// Keeps the list of masters in the shared directory in sync with the Raft membership. New masters get the
-/// list with their copy, and this master needs it to rejoin after losing its data. Does nothing under `xebec
-/// up`.
-pub async fn sync_master_list(shared: PathBuf, store: StoreHandle) {
-    let Some(dir) = shared.parent().filter(|_| config_file(&shared).exists()) else { return };
-    let mut failing = false;
+/// Starts the job that saves the current list of masters, and keeps this host's admin kubeconfig complete and its
+/// certificate valid. Under `xebec up` the masters are fixed and the supervisor renews, so there is no job.
+pub fn maintain_admin_kubeconfig(shared: &Path, store: StoreHandle, tasks: &Tasks) -> Result<()> {
+    const JOB: Job = Job::new(
+        "admin-kubeconfig",
+        Impact::Warning,
+        "check that the master's directory responds and is writable",
+    );
+    let Some(dir) = shared.parent().filter(|_| config_file(shared).exists()) else { return Ok(()) };
+    let (shared, dir) = (shared.to_owned(), dir.to_owned());
+    Ok(tasks.spawn_isolated(JOB, move |task| maintain(shared.clone(), dir.clone(), store.clone(), task))?)
+}
+
+async fn maintain(shared: PathBuf, dir: PathBuf, store: StoreHandle, task: Task) {
+    let mut renewed_at: Option<tokio::time::Instant> = None;
     loop {
-        let saved = SharedConfig::read(&shared).and_then(|shared_config| {
-            let status = store.status();
-            match changed(&shared_config, status.id, &status.members) {
-                Some(current) => {
-                    let updated = SharedConfig { current, ..shared_config };
-                    write_admin_kubeconfig(&shared, &admin_kubeconfig(dir), &updated.contexts(dir)?)?;
-                    updated.write(&shared)
-                }
-                None => Ok(()),
+        let mut outcome =
+            save_master_list(&shared, &dir, &store).context("failed to update the list of masters");
+        if renewed_at.is_none_or(|at| at.elapsed() >= ADMIN_RENEWAL_INTERVAL) {
+            match renew_admin_certificate(&shared, &dir) {
+                Ok(()) => renewed_at = Some(tokio::time::Instant::now()),
+                Err(error) => outcome = Err(error.context("failed to renew the admin certificate")),
             }
-        });
-        // Log only the first of consecutive failures; the next iteration retries.
-        if let Err(error) = &saved
-            && !failing
-        {
-            tracing::warn!(error = format!("{error:#}"), "failed to update the list of masters");
         }
-        failing = saved.is_err();
+        task.report(outcome);
         tokio::time::sleep(SYNC_INTERVAL).await;
     }
 }
 
-/// Periodically renews the admin certificate and kubeconfig on this host. Under `xebec up` the supervisor
-/// does this instead.
-pub async fn renew_admin_periodically(shared: PathBuf) {
-    let Some(dir) = shared.parent().filter(|_| config_file(&shared).exists()) else { return };
-    loop {
-        let renewed = SharedConfig::read(&shared).and_then(|shared_config| {
-            renew_admin(
-                &shared,
-                &admin_kubeconfig(dir),
-                &shared_config.contexts(dir)?,
-                OffsetDateTime::now_utc(),
-            )
-        });
-        if let Err(error) = renewed {
-            tracing::warn!(error = format!("{error:#}"), "failed to renew admin certificate; will retry");
-        }
-        tokio::time::sleep(ADMIN_RENEWAL_INTERVAL).await;
-    }
+fn save_master_list(shared: &Path, dir: &Path, store: &StoreHandle) -> Result<()> {
+    let saved = SharedConfig::read(shared)?;
+    let status = store.status();
+    let Some(current) = changed(&saved, status.id, &status.members) else { return Ok(()) };
+    let updated = SharedConfig { current, ..saved };
+    write_admin_kubeconfig(shared, &admin_kubeconfig(dir), &updated.contexts(dir)?)?;
+    updated.write(shared)
+}
+
+fn renew_admin_certificate(shared: &Path, dir: &Path) -> Result<()> {
+    let contexts = SharedConfig::read(shared)?.contexts(dir)?;
+    renew_admin(shared, &admin_kubeconfig(dir), &contexts, OffsetDateTime::now_utc())?;
+    Ok(())
 }
 
 /// Returns the current masters if they differ from the saved list. Returns `None` if `me` is not a member,

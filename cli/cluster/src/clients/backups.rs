@@ -33,8 +33,6 @@ pub struct BackupStatus {
     pub recovery_key: Option<String>,
     /// The newest backup that this master knows of.
     pub newest: Option<String>,
-    /// Why the last attempt failed.
-    pub error: Option<String>,
 }
 
 async fn post(api: &Api, path: &str, accept: &str, body: String) -> Result<Bytes> {

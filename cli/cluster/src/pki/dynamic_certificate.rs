@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
 
 use anyhow::{Context, Result};
 use rustls::client::verify_server_name;
@@ -57,23 +56,19 @@ impl ServingCertificates {
         Ok(Arc::new(ServingCertificates { own, named }))
     }
 
-    fn select(&self, name: Option<&str>, now: Instant) -> Arc<CertifiedKey> {
+    fn select(&self, name: Option<&str>) -> Arc<CertifiedKey> {
         let name = name.and_then(|name| ServerName::try_from(name).ok());
         let has_name = |candidate: &Arc<CertifiedKey>| {
             let leaf = candidate.end_entity_cert().and_then(ParsedCertificate::try_from).ok();
             leaf.zip(name.as_ref()).is_some_and(|(leaf, name)| verify_server_name(&leaf, name).is_ok())
         };
-        self.named
-            .iter()
-            .map(|named| named.current_at(now))
-            .find(has_name)
-            .unwrap_or_else(|| self.own.current_at(now))
+        self.named.iter().map(Reloading::current).find(has_name).unwrap_or_else(|| self.own.current())
     }
 }
 
 impl ResolvesServerCert for ServingCertificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.select(hello.server_name(), Instant::now()))
+        Some(self.select(hello.server_name()))
     }
 }
 
@@ -83,7 +78,7 @@ mod tests {
 
     use super::*;
     use crate::files;
-    use crate::pki::reloading::RELOAD_INTERVAL;
+    use crate::pki::reloading::reload_all;
     use crate::pki::x509::{CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject};
 
     #[test]
@@ -103,11 +98,11 @@ mod tests {
         x509::write_pair(dir, "public", &public)?;
         let certificates =
             ServingCertificates::load(dir, &[format!("{0}/public.crt,{0}/public.key", dir.display())])?;
-        let mut now = Instant::now();
-        let mut check = |name, expected: &CertKeyPair| {
-            now += RELOAD_INTERVAL;
+        let check = |name, expected: &CertKeyPair| {
+            // This fails while the files do not match.
+            let _ = reload_all();
             assert_eq!(
-                certificates.select(name, now).cert,
+                certificates.select(name).cert,
                 parse(&expected.cert, &expected.key).expect("a valid pair").cert,
                 "{name:?}"
             );

@@ -15,6 +15,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use client::kube::api::PostParams;
 use client::kube::{Api, Client};
 use client::metrics::{Gauge, Metric};
+use component_base::{Backoff, Health, Impact, Job};
 use time::OffsetDateTime;
 use tokio::sync::watch;
 
@@ -24,8 +25,12 @@ use crate::pki::x509::{self, CertKeyPair, Subject, is_due};
 /// The interval between expiry checks. Polling is more robust against clock changes and suspend than one long
 /// timer.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// The first delay after a failed renewal. It doubles up to [`CHECK_INTERVAL`].
-const RETRY_DELAY: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), CHECK_INTERVAL);
+const JOB: Job = Job::new(
+    "certificate-renewal",
+    Impact::Warning,
+    "check the node's requests with `kubectl get csr`; the node stops when its certificate expires",
+);
 /// The time to wait for a CSR to be signed, as in the upstream kubelet.
 const SIGNING_WAIT: Duration = Duration::from_secs(900);
 const SIGNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -116,6 +121,8 @@ pub struct CertificateRotator<'a> {
     pub ca: watch::Receiver<String>,
     /// Whether the node belongs to a master, which replaces the files itself.
     pub is_colocated: bool,
+    /// Where failed renewals are reported.
+    pub health: &'a Health,
 }
 
 impl CertificateRotator<'_> {
@@ -135,7 +142,9 @@ impl CertificateRotator<'_> {
             Purpose::Serving => &SERVING_METRICS,
         };
         let failures = metrics.failures.with([]);
-        let (mut ca, mut retry_delay) = (self.ca.clone(), RETRY_DELAY);
+        let task = self.health.register(JOB);
+        let mut ca = self.ca.clone();
+        let mut backoff = RETRY;
         loop {
             let now = OffsetDateTime::now_utc().unix_timestamp();
             let is_fresh = |pem: &str| {
@@ -150,14 +159,16 @@ impl CertificateRotator<'_> {
                         "the node certificate has expired; delete the Node and restart the worker with a join token"
                     );
                 }
-                Ok(_) if is_fresh(&pem) => retry_delay = RETRY_DELAY,
+                Ok(_) if is_fresh(&pem) => backoff.reset(),
                 Ok(_) => match self.renew(purpose, is_fresh, &install).await {
-                    Ok(renewed) => pem = renewed,
+                    Ok(renewed) => {
+                        pem = renewed;
+                        task.succeed();
+                    }
                     Err(error) => {
-                        let error = format!("{error:#}");
                         failures.inc();
-                        tracing::warn!(error, ?purpose, "failed to renew node certificate; will retry");
-                        (delay, retry_delay) = (retry_delay, (retry_delay * 2).min(CHECK_INTERVAL));
+                        task.fail(&error.context(format!("failed to renew {}", purpose.file())));
+                        delay = backoff.next_delay();
                     }
                 },
             }

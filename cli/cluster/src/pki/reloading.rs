@@ -1,78 +1,122 @@
 //! Values that are rebuilt when their files change. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/server/dynamiccertificates`.
+//!
+//! The values are used in TLS handshakes, also on the store's thread, so using one never touches a file. One job per
+//! process rereads the files of all of them; see [`start`].
 
+use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use component_base::{Impact, Job, Tasks};
+use parking_lot::Mutex;
 
 use crate::files;
 
-/// The minimum time between two reads of the files.
+/// The time between two reads of the files.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-type Build<T> = Box<dyn Fn(&[String]) -> Result<T> + Send + Sync>;
+/// Files are replaced one after the other, so they may not match briefly.
+const JOB: Job = Job::new(
+    "certificates",
+    Impact::Degraded,
+    "repair the certificate files or their file system; until then the previous certificates stay in use",
+)
+.tolerating(RELOAD_INTERVAL.saturating_mul(2));
 
-/// A value that is built from text files, which are reread when it is used.
+/// The files of all values in this process.
+static SOURCES: Mutex<Vec<Weak<Source>>> = Mutex::new(Vec::new());
+
+type Apply = Box<dyn Fn(&[String]) -> Result<()> + Send + Sync>;
+
+/// A value that is built from text files. Clones share it.
+#[derive(Clone)]
 pub struct Reloading<T> {
+    source: Arc<Source>,
+    current: Arc<Mutex<T>>,
+}
+
+struct Source {
     paths: Vec<PathBuf>,
-    build: Build<T>,
-    state: Mutex<State<T>>,
+    apply: Apply,
+    /// The contents from which the current value was built.
+    contents: Mutex<Vec<String>>,
 }
 
-struct State<T> {
-    read_at: Instant,
-    /// The last contents of the files, which may be invalid.
-    contents: Vec<String>,
-    current: T,
-}
-
-fn read(paths: &[PathBuf]) -> Result<Vec<String>> {
-    paths.iter().map(|path| files::read_to_string(path)).collect()
-}
-
-impl<T: Clone> Reloading<T> {
+impl<T: Clone + Send + 'static> Reloading<T> {
     /// Loads the files, which must be valid now. `build` receives their contents in the order of `paths`.
     pub fn load(
         paths: Vec<PathBuf>,
         build: impl Fn(&[String]) -> Result<T> + Send + Sync + 'static,
     ) -> Result<Reloading<T>> {
         let contents = read(&paths)?;
-        let state = Mutex::new(State { read_at: Instant::now(), current: build(&contents)?, contents });
-        Ok(Reloading { paths, build: Box::new(build), state })
+        let current = Arc::new(Mutex::new(build(&contents)?));
+        let shared = current.clone();
+        let apply = move |contents: &[String]| {
+            let renewed = build(contents)?;
+            *shared.lock() = renewed;
+            Ok(())
+        };
+        Ok(Reloading { source: Source::register(paths, contents, Box::new(apply)), current })
     }
 
-    /// Returns the latest valid value. Files are replaced one after the other, so they may not match briefly.
+    /// Returns the latest valid value.
     pub fn current(&self) -> T {
-        self.current_at(Instant::now())
-    }
-
-    pub(super) fn current_at(&self, now: Instant) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.saturating_duration_since(state.read_at) >= RELOAD_INTERVAL {
-            state.read_at = now;
-            if let Some(contents) = read(&self.paths).ok().filter(|contents| *contents != state.contents) {
-                match (self.build)(&contents) {
-                    Ok(renewed) => {
-                        tracing::info!(paths = ?self.paths, "reloaded certificates");
-                        state.current = renewed;
-                    }
-                    Err(error) => tracing::warn!(
-                        paths = ?self.paths,
-                        error = format!("{error:#}"),
-                        "invalid certificate or key; keeping the previous one"
-                    ),
-                }
-                state.contents = contents;
-            }
-        }
-        state.current.clone()
+        self.current.lock().clone()
     }
 }
 
 impl<T> std::fmt::Debug for Reloading<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Reloading").field(&self.paths).finish()
+        f.debug_tuple("Reloading").field(&self.source.paths).finish()
     }
+}
+
+impl Source {
+    fn register(paths: Vec<PathBuf>, contents: Vec<String>, apply: Apply) -> Arc<Source> {
+        let source = Arc::new(Source { paths, apply, contents: Mutex::new(contents) });
+        let mut sources = SOURCES.lock();
+        sources.retain(|source| source.strong_count() > 0);
+        sources.push(Arc::downgrade(&source));
+        source
+    }
+
+    fn reload(&self) -> Result<()> {
+        // If another thread is reading these files, it may be hung.
+        let Some(mut known) = self.contents.try_lock() else { return Ok(()) };
+        let contents = read(&self.paths)?;
+        if contents != *known {
+            (self.apply)(&contents)
+                .with_context(|| format!("invalid certificate or key in {:?}", self.paths))?;
+            tracing::info!(paths = ?self.paths, "reloaded certificates");
+            *known = contents;
+        }
+        Ok(())
+    }
+}
+
+fn read(paths: &[PathBuf]) -> Result<Vec<String>> {
+    paths.iter().map(|path| files::read_to_string(path)).collect()
+}
+
+/// Rereads the files of all values, and returns the first error. Blocks.
+pub fn reload_all() -> Result<()> {
+    let sources: Vec<Arc<Source>> = SOURCES.lock().iter().filter_map(Weak::upgrade).collect();
+    let mut outcome = Ok(());
+    for source in sources {
+        outcome = outcome.and(source.reload());
+    }
+    outcome
+}
+
+/// Starts the job that keeps all values current. Every server calls this once.
+pub fn start(tasks: &Tasks) -> io::Result<()> {
+    tasks.spawn_isolated(JOB, |task| async move {
+        loop {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            task.report(reload_all());
+        }
+    })
 }

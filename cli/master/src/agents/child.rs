@@ -17,6 +17,7 @@ use cluster::files;
 use cluster::networking::{API_PORT, NODE_CIDR_PREFIX};
 use cluster::pki::x509::CertificateAuthority;
 use cluster::process::current_thread_runtime;
+use component_base::Health;
 use controllers::ControllersConfig;
 use controllers::certificates::CertificateController;
 use controllers::cloud::builtin::Builtin;
@@ -34,12 +35,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tower::BoxError;
 
-use super::protocol::{self, Settings, View};
+use super::protocol::{self, Heartbeat, Settings, View};
 use crate::csr_signer::CsrSigner;
 use crate::runtimes::AGENTS_PRIORITY;
 
 /// The address space that the allocator may reserve without using it.
 const RESERVED_BYTES: u64 = 2 << 30;
+const REASON_CHARS_MAX: usize = 1024;
 
 static IS_LEADER: Metric<Gauge, 1> = Metric::new(
     "leader_election_master_status",
@@ -149,7 +151,7 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
         publish(&lease_sender, view.lease.map(held));
     };
     tokio::select! {
-        Err(error) = send_heartbeats(master.clone(), apply) => Err(error.context("lost the master")),
+        Err(error) = send_heartbeats(master.clone(), informers.health(), apply) => Err(error.context("lost the master")),
         Err(error) = report_metrics(master.clone(), scrapes) => Err(error.context("lost the master")),
         ended = tasks.join_next() => bail!("a task of the controller process ended: {ended:?}"),
     }
@@ -163,13 +165,29 @@ fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 
 /// Sends heartbeats and passes each response to `apply`. It shares the controllers' thread, so the heartbeats
 /// stop when one of them spins or blocks.
-async fn send_heartbeats(mut master: SendRequest<Body>, apply: impl Fn(View)) -> Result<Infallible> {
-    let mut seen = serde_json::to_vec(&View::default())?;
+async fn send_heartbeats(
+    mut master: SendRequest<Body>,
+    informers: &Health,
+    apply: impl Fn(View),
+) -> Result<Infallible> {
+    let mut seen = View::default();
     loop {
-        let request = Request::post(format!("http://{}/", protocol::SUPERVISOR)).body(Body::from(seen))?;
-        seen = master.send_request(request).await?.into_body().collect().await?.to_bytes().into();
-        apply(serde_json::from_slice(&seen)?);
+        let body = serde_json::to_vec(&Heartbeat { seen, informer_failure: first_failure(informers) })?;
+        let request = Request::post(format!("http://{}/", protocol::SUPERVISOR)).body(Body::from(body))?;
+        seen = serde_json::from_slice(
+            &master.send_request(request).await?.into_body().collect().await?.to_bytes(),
+        )?;
+        apply(seen.clone());
     }
+}
+
+/// Describes one informer that is not healthy. The log has all of them.
+fn first_failure(informers: &Health) -> Option<String> {
+    informers.reports().into_iter().find_map(|report| {
+        // The reason can quote a webhook's response, and must not outgrow a heartbeat.
+        let reason: String = report.problem?.reason.chars().take(REASON_CHARS_MAX).collect();
+        Some(format!("{}: {reason}", report.name))
+    })
 }
 
 /// Sends this process's metrics to the master whenever `scrapes` changes.

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use apiserver::{ApiServer, InProcess};
 use auth::UserInfo;
 use bytes::Bytes;
+use component_base::Task;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::Incoming;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tower::{BoxError, ServiceExt};
 
-use super::protocol::{self, View};
+use super::protocol::{self, Heartbeat, View};
 
 /// The limit on a heartbeat or a metrics report.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -31,6 +32,8 @@ pub(super) struct Gateway {
     view: watch::Receiver<View>,
     metrics: watch::Sender<String>,
     has_heartbeat: AtomicBool,
+    /// The health of the process's informers.
+    informers: Task,
 }
 
 impl Gateway {
@@ -38,6 +41,7 @@ impl Gateway {
         server: &ApiServer,
         view: watch::Receiver<View>,
         metrics: watch::Sender<String>,
+        informers: Task,
     ) -> Arc<Gateway> {
         let client = |name: &str| {
             let groups = vec![auth::AUTHENTICATED.to_owned()];
@@ -48,6 +52,7 @@ impl Gateway {
             controller_manager: client(auth::CONTROLLER_MANAGER),
             view,
             metrics,
+            informers,
             has_heartbeat: AtomicBool::new(false),
         })
     }
@@ -95,7 +100,11 @@ impl Gateway {
 
     async fn heartbeat(&self, request: Request<Incoming>) -> Result<Full<Bytes>, BoxError> {
         self.has_heartbeat.store(true, Ordering::Relaxed);
-        let seen: View = serde_json::from_slice(&read(request).await?)?;
+        let Heartbeat { seen, informer_failure } = serde_json::from_slice(&read(request).await?)?;
+        match informer_failure {
+            Some(reason) => self.informers.fail(&reason),
+            None => self.informers.succeed(),
+        }
         let mut view = self.view.clone();
         let changed = async { view.wait_for(|view| *view != seen).await.map(drop) };
         tokio::time::timeout(protocol::HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(()))?;

@@ -17,8 +17,8 @@ pub(super) const SETTINGS_VARIABLE: &str = "XEBEC_CONTROLLER_SETTINGS";
 pub(super) const SCHEDULER: &str = "scheduler";
 /// The authority of API requests by the controllers and the informers.
 pub(super) const CONTROLLER_MANAGER: &str = "controller-manager";
-/// The authority of heartbeats. The body is the last [`View`] received. The master responds with the current
-/// one as soon as it differs, or after [`HEARTBEAT_INTERVAL`].
+/// The authority of heartbeats. The body is a [`Heartbeat`]. The master responds with the current [`View`] as
+/// soon as it differs from the one seen, or after [`HEARTBEAT_INTERVAL`].
 pub(super) const SUPERVISOR: &str = "supervisor";
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The authority to which the process sends its metrics whenever [`View::scrapes`] changes.
@@ -52,4 +52,13 @@ pub(super) struct View {
     pub(super) set_aside: Vec<Suspect>,
     /// The number of times that the master has been asked for metrics.
     pub(super) scrapes: u64,
+}
+
+/// What the controller process tells its master.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Heartbeat {
+    /// The last view received.
+    pub(super) seen: View,
+    /// Why informers cannot list or watch, if any cannot.
+    pub(super) informer_failure: Option<String>,
 }

@@ -1,133 +1,160 @@
-//! Starts the controller process, kills it when it hangs or exceeds its memory limit, and restarts it.
+//! The controller process as a supervised [`Program`]: how it is started, and when it counts as hung or too large.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use async_trait::async_trait;
 use client::quarantine::{Strikes, Suspect};
 use cluster::pki::reloading::Reloading;
+use component_base::process::{Child, KILL_TIMEOUT, Launch, Pid, Program, Restart, supervise};
+use component_base::{Backoff, Impact, Job, Task};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use store::{Consistency, StoreHandle};
-use tokio::process::{Child, Command};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::JOB_NAME;
 use super::gateway::Gateway;
 use super::protocol::{SETTINGS_VARIABLE, Settings, View};
 
+/// The master stays ready, since an object that crashes the controllers must be deleted through its API server.
+pub(super) const JOB: Job = Job::new(
+    JOB_NAME,
+    Impact::Degraded,
+    "look for `controller process stopped` in the master's log and for `SetAside` Events, which name a bad object",
+)
+.with_grace(KILL_TIMEOUT);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of consecutive checks without a heartbeat after which the process is killed: 15 s. Counting checks
-/// rather than time keeps a master that was itself paused from blaming its child.
+/// The number of consecutive checks without a heartbeat after which the process is reported as stalled: 5 s.
+const SILENT_CHECKS_STALLED: u32 = 50;
+/// The number after which it is killed: 15 s. Counting checks rather than time keeps a master that was itself paused
+/// from blaming its child.
 const SILENT_CHECKS_MAX: u32 = 150;
-const BACKOFF_MIN: Duration = Duration::from_millis(200);
-/// The longest pause, which is short because no other master takes over the controllers meanwhile.
-const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The uptime after which the backoff is reset.
-const BACKOFF_RESET: Duration = Duration::from_secs(30);
+/// The longest pause is short, because no controllers run meanwhile.
+const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The supervisor of one master's controller process.
+/// What the supervisor of one master's controller process needs.
+#[derive(Clone)]
 pub(super) struct Supervisor {
     pub(super) settings: Settings,
     /// The process reads the CA once, so it is restarted when this changes.
-    pub(super) ca_bundle: Arc<Reloading<String>>,
+    pub(super) ca_bundle: Reloading<String>,
     pub(super) store: StoreHandle,
     pub(super) gateway: Arc<Gateway>,
     /// The runtime that serves the process's requests.
     pub(super) runtime: Handle,
     pub(super) view: watch::Sender<View>,
-    pub(super) strikes: Strikes,
-    pub(super) child: Option<Child>,
 }
 
 impl Supervisor {
-    /// Keeps the process running. Poll this on the main thread: the kernel kills the process when the thread
-    /// that started it exits.
-    pub(super) async fn run(&mut self) -> Infallible {
-        let mut delay = BACKOFF_MIN;
-        loop {
-            let started = Instant::now();
-            if let Some(reason) = self.run_once().await.unwrap_or_else(|error| Some(format!("{error:#}"))) {
-                if started.elapsed() >= BACKOFF_RESET {
-                    delay = BACKOFF_MIN;
-                }
-                tracing::error!(reason, restart_in = ?delay, "controller process stopped");
-                tokio::time::sleep(delay).await;
-                delay = (delay * 2).min(BACKOFF_MAX);
-            }
-            // The next process must list what this one had proposed. Without a quorum it will not act anyway.
-            let _ = self.store.barrier(Consistency::Linearizable, BARRIER_TIMEOUT).await;
-        }
-    }
-
-    /// Kills the process and waits for it. It has no state to save.
-    pub(super) async fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill().await;
-        }
-    }
-
-    /// Runs one process and returns why it failed, or `None` if it was stopped to load another CA.
-    async fn run_once(&mut self) -> Result<Option<String>> {
-        let ca_bundle = self.ca_bundle.current();
-        let journal = File::from(memfd_create(c"journal", MFdFlags::MFD_CLOEXEC)?);
-        let (ours, theirs) = UnixStream::pair()?;
-        let _connection = self.gateway.clone().serve(ours, &self.runtime)?;
-        // The link names this release even after an upgrade has replaced the file.
-        let spawned = Command::new("/proc/self/exe")
-            .arg0(std::env::args_os().next().unwrap_or_default())
-            .arg("controllers")
-            .arg(self.settings.master.dir.join(""))
-            .env(SETTINGS_VARIABLE, serde_json::to_string(&self.settings)?)
-            .stdin(OwnedFd::from(theirs))
-            .stdout(journal.try_clone()?)
-            .process_group(0) // Ctrl-C must not look like a crash.
-            .kill_on_drop(true)
-            .spawn();
-        let child = self.child.insert(spawned.context("failed to start")?);
-        let pid = child.id().unwrap_or_default();
-        tracing::info!(pid, "controller process started");
-        let mut silent_checks = 0;
-        let reason = loop {
-            if let Ok(status) = tokio::time::timeout(CHECK_INTERVAL, child.wait()).await {
-                break status.map_or_else(|error| error.to_string(), |status| status.to_string());
-            }
-            let limit = self.settings.memory_limit;
-            if proc_bytes(&format!("/proc/{pid}/status"), "RssAnon:").is_some_and(|used| used > limit) {
-                break format!(
-                    "exceeded its memory limit of {} MiB (--controller-memory-limit)",
-                    limit >> 20
-                );
-            }
-            silent_checks = if self.gateway.take_heartbeat() { 0 } else { silent_checks + 1 };
-            if silent_checks > SILENT_CHECKS_MAX {
-                break format!("sent no heartbeat for {:?}", CHECK_INTERVAL * SILENT_CHECKS_MAX);
-            }
-            if self.ca_bundle.current() != ca_bundle {
-                self.kill().await;
-                return Ok(None);
-            }
-            publish_set_aside(&self.view, &self.strikes);
-        };
-        self.kill().await;
-        if let Some(suspect) = Suspect::from_journal(&journal)? {
-            let set_aside = self.strikes.record(suspect.clone(), Instant::now());
-            let Suspect { controller, key, .. } = suspect;
-            tracing::warn!(controller, key, set_aside, "controller process stopped during a sync");
-            publish_set_aside(&self.view, &self.strikes);
-        }
-        Ok(Some(reason))
+    /// Keeps the process running. It has no state to save, so it is killed without a grace period.
+    pub(super) async fn run(self, task: Task) {
+        let mut program =
+            Controllers { supervisor: self, task: task.clone(), strikes: Strikes::default(), current: None };
+        supervise(&mut program, RESTART, Duration::ZERO, &task).await;
     }
 }
 
-fn publish_set_aside(view: &watch::Sender<View>, strikes: &Strikes) {
-    let set_aside = strikes.set_aside(Instant::now());
-    if view.borrow().set_aside != set_aside {
-        view.send_modify(|view| view.set_aside = set_aside);
+struct Controllers {
+    supervisor: Supervisor,
+    task: Task,
+    strikes: Strikes,
+    current: Option<Instance>,
+}
+
+/// What belongs to one process.
+struct Instance {
+    ca_bundle: String,
+    journal: File,
+    _connection: AbortOnDropHandle<hyper::Result<()>>,
+}
+
+impl Controllers {
+    fn publish_set_aside(&self) {
+        let set_aside = self.strikes.set_aside(Instant::now());
+        if self.supervisor.view.borrow().set_aside != set_aside {
+            self.supervisor.view.send_modify(|view| view.set_aside = set_aside);
+        }
+    }
+}
+
+#[async_trait]
+impl Program for Controllers {
+    async fn start(&mut self) -> io::Result<Child> {
+        let Supervisor { settings, ca_bundle, store, gateway, runtime, .. } = &self.supervisor;
+        if self.current.take().is_some() {
+            // This process must list what the last one had proposed. Without a quorum it will not act anyway.
+            let _ = store.barrier(Consistency::Linearizable, BARRIER_TIMEOUT).await;
+        }
+        let journal = File::from(memfd_create(c"journal", MFdFlags::MFD_CLOEXEC)?);
+        let (ours, theirs) = UnixStream::pair()?;
+        // The link names this release even after an upgrade has replaced the file.
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0(std::env::args_os().next().unwrap_or_default())
+            .arg("controllers")
+            .arg(settings.master.dir.join(""))
+            .env(SETTINGS_VARIABLE, serde_json::to_string(settings)?)
+            .stdin(OwnedFd::from(theirs))
+            .stdout(journal.try_clone()?);
+        let connection = gateway.clone().serve(ours, runtime)?;
+        self.current = Some(Instance { ca_bundle: ca_bundle.current(), journal, _connection: connection });
+        let child = Child::spawn(Launch { command, log: None, pid_file: None }).await?;
+        tracing::info!(pid = %child.pid(), "controller process started");
+        Ok(child)
+    }
+
+    async fn monitor(&mut self, pid: Pid) -> Restart {
+        let Supervisor { settings, ca_bundle, gateway, .. } = &self.supervisor;
+        let mut silent_checks = 0;
+        let mut stall = None;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let limit = settings.memory_limit;
+            if proc_bytes(&format!("/proc/{pid}/status"), "RssAnon:").is_some_and(|used| used > limit) {
+                let mib = limit >> 20;
+                return Restart::Failed(format!(
+                    "exceeded its memory limit of {mib} MiB (--controller-memory-limit)"
+                ));
+            }
+            if gateway.take_heartbeat() {
+                silent_checks = 0;
+                drop(stall.take());
+            } else {
+                silent_checks += 1;
+            }
+            let silence = CHECK_INTERVAL * silent_checks;
+            if silent_checks == SILENT_CHECKS_STALLED {
+                stall =
+                    Some(self.task.stall("the controller process sends no heartbeat".to_owned(), silence));
+            }
+            if silent_checks == SILENT_CHECKS_MAX {
+                return Restart::Failed(format!("sent no heartbeat for {silence:?}"));
+            }
+            if self.current.as_ref().is_some_and(|current| current.ca_bundle != ca_bundle.current()) {
+                return Restart::Planned;
+            }
+            self.publish_set_aside();
+        }
+    }
+
+    fn failed(&mut self, reason: &str, restart_in: Duration) {
+        tracing::error!(reason, ?restart_in, "controller process stopped");
+        let Some(current) = &self.current else { return };
+        if let Ok(Some(suspect)) = Suspect::from_journal(&current.journal) {
+            let set_aside = self.strikes.record(suspect.clone(), Instant::now());
+            let Suspect { controller, key, .. } = suspect;
+            tracing::warn!(controller, key, set_aside, "controller process stopped during a sync");
+            self.publish_set_aside();
+        }
     }
 }
 

@@ -1,6 +1,5 @@
 //! A master's flags for authentication, authorization and admission configuration, named as in kube-apiserver.
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +9,12 @@ use anyhow::{Context, Result, bail, ensure};
 use auth::{AuthorizerChain, TokenAuthenticator};
 use clap::Args;
 use cluster::files;
+use component_base::{Impact, Job, Task, Tasks};
 use identity::{Authorizers, Oidc, OidcFlags, ReviewVersion, TokenWebhook};
 use jiff::SignedDuration;
 use serde_json::Value;
+use tokio::runtime::Handle;
+use tokio_util::context::TokioContext;
 
 /// How often configuration files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -95,6 +97,7 @@ pub(crate) struct Identity {
 }
 
 /// A configuration file whose changes are applied without a restart.
+#[derive(Clone)]
 struct ReloadedFile {
     provider: Provider,
     path: PathBuf,
@@ -102,6 +105,7 @@ struct ReloadedFile {
     text: String,
 }
 
+#[derive(Clone)]
 enum Provider {
     Issuers(Arc<Oidc>),
     Authorizers(Arc<Authorizers>),
@@ -184,39 +188,49 @@ impl IdentityArgs {
 }
 
 impl Identity {
-    /// Applies changes to the authentication and authorization configurations until dropped.
-    pub(crate) async fn reload(&self) -> Infallible {
-        futures::future::join_all(self.reloaded.iter().map(ReloadedFile::follow)).await;
-        std::future::pending().await
+    /// Starts the jobs that apply changes to the authentication and authorization configurations.
+    pub(crate) fn start(&self, tasks: &Tasks) -> std::io::Result<()> {
+        for file in self.reloaded.clone() {
+            let name = match file.provider {
+                Provider::Issuers(_) => "authentication-config",
+                Provider::Authorizers(_) => "authorization-config",
+            };
+            let job = Job::new(
+                name,
+                Impact::Degraded,
+                "correct the file; until then the previous one stays in effect",
+            );
+            // The clients of new webhooks belong on the current runtime, where a hung file cannot stop them.
+            let runtime = Handle::current();
+            tasks.spawn_isolated(job, move |task| {
+                TokioContext::new(file.clone().follow(task), runtime.clone())
+            })?;
+        }
+        Ok(())
     }
 }
 
 impl ReloadedFile {
-    async fn follow(&self) {
-        let (path, mut seen) = (self.path.display(), Ok(self.text.clone()));
+    async fn follow(self, task: Task) {
+        let mut applied = self.text.clone();
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            let found = tokio::fs::read_to_string(&self.path).await.map_err(|error| error.to_string());
-            if found == seen {
-                continue;
-            }
-            let applied = match (&found, &self.provider) {
-                (Ok(text), Provider::Issuers(issuers)) => {
-                    issuers.reload(text).map_err(|error| error.to_string())
-                }
-                (Ok(text), Provider::Authorizers(chain)) => {
-                    chain.reload(text).await.map_err(|error| error.to_string())
-                }
-                (Err(error), _) => Err(error.clone()),
-            };
-            match applied {
-                Ok(()) => tracing::info!(%path, "reloaded config"),
-                Err(error) => {
-                    tracing::error!(%path, error, "failed to reload config; keeping the previous one")
-                }
-            }
-            seen = found;
+            let outcome = self.reload(&mut applied).await;
+            task.report(outcome.with_context(|| format!("failed to reload config {}", self.path.display())));
         }
+    }
+
+    async fn reload(&self, applied: &mut String) -> Result<()> {
+        let text = files::read_to_string(&self.path)?;
+        if text != *applied {
+            match &self.provider {
+                Provider::Issuers(issuers) => issuers.reload(&text)?,
+                Provider::Authorizers(chain) => chain.reload(&text).await?,
+            }
+            tracing::info!(path = %self.path.display(), "reloaded config");
+            *applied = text;
+        }
+        Ok(())
     }
 }
 

@@ -30,7 +30,7 @@ use crate::output::table;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The fields of a master's status that are copied into the report.
-const FIELDS: [&str; 14] = [
+const FIELDS: [&str; 15] = [
     "role",
     "term",
     "revision",
@@ -45,6 +45,7 @@ const FIELDS: [&str; 14] = [
     "recommendedElectionMilliseconds",
     "fsyncs",
     "fsyncMicroseconds",
+    "tasks",
 ];
 
 /// Show the status of a cluster's masters, leader lease and nodes.

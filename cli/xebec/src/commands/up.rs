@@ -11,7 +11,6 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use cluster::backup::recovery_key::{self, Recipient, RecoveryKey};
 use cluster::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
-use cluster::child_process::Process;
 use cluster::files;
 use cluster::flags::components::ComponentArgs;
 use cluster::flags::networking::NetworkingArgs;
@@ -20,6 +19,7 @@ use cluster::process::current_thread_runtime;
 use local::cleanup;
 use local::host_network::{free_number, wait_for_claim};
 use local::lifecycle::{lock, run_cluster};
+use local::processes::Process;
 use local::progress::Progress;
 use nix::unistd::Uid;
 use serde_json::{Value, json};
@@ -268,7 +268,7 @@ fn master_process(up: &Up, cluster_dir: &ClusterDir, master: &Master) -> Process
     Process {
         name: master.name.clone(),
         args,
-        log: Some(cluster_dir.logs().join(format!("{}.log", master.name))),
+        log: cluster_dir.logs().join(format!("{}.log", master.name)),
         pid_file: dir.join("pid"),
         grace: MASTER_GRACE,
     }

@@ -1,5 +1,8 @@
 //! Judges the health of a cluster from the report of `xebec status`.
 
+use component_base::Impact;
+use component_base::health::Report;
+use serde::Deserialize;
 use serde_json::Value;
 
 /// The health of a cluster. The discriminant is the exit code.
@@ -26,6 +29,7 @@ impl Verdict {
 pub(super) fn judge(report: &Value) -> (Verdict, Vec<String>) {
     let list = |field: &str| report[field].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut reasons: Vec<String> = list("members").iter().filter_map(master_problem).collect();
+    reasons.extend(task_problems(list("members"), &[Impact::Degraded, Impact::Unready]));
     if report["quorum"] != true {
         reasons.push(
             "to restore the quorum, start the stopped masters or repair the network between them; if most \
@@ -71,11 +75,7 @@ pub(super) fn warnings(report: &Value) -> Vec<String> {
 }
 
 fn upgrade_and_backup_warnings(members: &[Value]) -> Vec<String> {
-    let failed = members.iter().filter_map(|member| {
-        let error = member["backups"]["error"].as_str()?;
-        Some(format!("scheduled backups fail on {}: {error}", text(&member["name"])))
-    });
-    let mut warnings: Vec<String> = failed.collect();
+    let mut warnings = task_problems(members, &[Impact::Warning]);
     let keys: Vec<&Value> =
         members.iter().filter_map(|member| member["backups"].get("recoveryKey")).collect();
     if !keys.is_empty() && keys.iter().all(|key| key.is_null()) {
@@ -88,6 +88,23 @@ fn upgrade_and_backup_warnings(members: &[Value]) -> Vec<String> {
         warnings.push("the masters run different versions; finish the upgrade or roll it back".to_owned());
     }
     warnings
+}
+
+/// Describes the background jobs with one of `impacts` that are not healthy, each with its remedy.
+fn task_problems(members: &[Value], impacts: &[Impact]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for member in members {
+        // An unreachable master has no list.
+        let Ok(tasks) = Vec::<Report>::deserialize(&member["tasks"]) else { continue };
+        for task in tasks {
+            if let Some(problem) = task.problem
+                && impacts.contains(&task.impact)
+            {
+                lines.push(format!("task {} on {} has been {problem}", task.name, text(&member["name"])));
+            }
+        }
+    }
+    lines
 }
 
 fn master_problem(member: &Value) -> Option<String> {
@@ -110,13 +127,18 @@ mod tests {
 
     use super::*;
 
+    fn failing_task(name: &str, impact: &str) -> Value {
+        let problem = json!({"state": "failing", "reason": "full", "seconds": 3, "remedy": "free space"});
+        json!({"name": name, "impact": impact, "problem": problem})
+    }
+
     #[test]
     fn every_fault_changes_the_verdict_and_is_named() {
         let healthy = json!({
             "quorum": true,
             "members": [
                 {"name": "a", "role": "Leader", "ready": true},
-                {"name": "b", "role": "Follower", "ready": true},
+                {"name": "b", "role": "Follower", "ready": true, "tasks": [failing_task("backups", "warning")]},
             ],
             "leaderLease": {"holder": "a"},
             "nodes": [{"name": "n", "ready": true}],
@@ -126,6 +148,7 @@ mod tests {
             ("/members/1/role", json!("Unreachable"), "b is unreachable"),
             ("/members/1/role", json!("Learner"), "b does not vote"),
             ("/members/1/ready", json!(false), "b is not ready"),
+            ("/members/1/tasks/0", failing_task("audit-log", "degraded"), "task audit-log on b"),
             ("/leaderLease", Value::Null, "no reachable master holds"),
             ("/nodes/0/ready", json!(false), "node n is not ready"),
             ("/nodes", Value::Null, "the nodes could not be listed"),
@@ -151,7 +174,8 @@ mod tests {
         assert_eq!(warn(&[&good, &good, &json!({"role": "Unreachable"})]), "");
         assert!(warn(&[&good, &json!({"version": "2"})]).contains("different versions"));
         assert!(warn(&[&json!({"backups": {"recoveryKey": null}})]).contains("new-recovery-key"));
-        assert!(warn(&[&good, &json!({"name": "b", "backups": {"error": "full"}})]).contains("on b: full"));
+        let failing = json!({"name": "b", "tasks": [failing_task("backups", "warning")]});
+        assert_eq!(warn(&[&good, &failing]), "task backups on b has been failing for 3s: full; free space");
     }
 
     #[test]

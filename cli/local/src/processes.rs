@@ -1,0 +1,89 @@
+//! The masters and workers of a local cluster, as supervised child processes of this binary.
+
+use std::io;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use cluster::process::current_executable;
+use component_base::process::{Child, KILL_TIMEOUT, Launch, Program, supervise};
+use component_base::{Backoff, Health, Impact, Job, Tasks};
+use tokio::sync::mpsc;
+
+const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+/// The number of failures that can wait to be reported. Further ones are dropped; the logs have them too.
+const FAILURES_MAX: usize = 64;
+
+/// A master or a worker.
+#[derive(Clone, Debug)]
+pub struct Process {
+    /// The display name, such as `master-1`.
+    pub name: String,
+    /// The arguments to pass to this binary.
+    pub args: Vec<String>,
+    /// The file to which stdout and stderr are appended.
+    pub log: PathBuf,
+    /// The PID file, which exists while the process runs.
+    pub pid_file: PathBuf,
+    /// The grace period between SIGTERM and SIGKILL.
+    pub grace: Duration,
+}
+
+/// A process that exited or could not be started.
+pub(crate) struct Failure {
+    pub(crate) process: Process,
+    pub(crate) reason: String,
+    pub(crate) restart_in: Duration,
+}
+
+/// The running processes.
+pub(crate) struct Processes {
+    tasks: Tasks,
+    failures: mpsc::Sender<Failure>,
+}
+
+impl Processes {
+    /// Creates an empty set, and the channel on which its failures arrive.
+    pub(crate) fn new() -> (Processes, mpsc::Receiver<Failure>) {
+        let (failures, receiver) = mpsc::channel(FAILURES_MAX);
+        (Processes { tasks: Tasks::new(&Health::default()), failures }, receiver)
+    }
+
+    /// Starts a process and restarts it whenever it exits.
+    pub(crate) fn start(&self, process: Process) {
+        let grace = process.grace;
+        let job = Job::new("process", Impact::Degraded, "see its log").named(process.name.clone());
+        let program = Supervised { process, failures: self.failures.clone() };
+        self.tasks.spawn(job.with_grace(grace + KILL_TIMEOUT), move |task| {
+            let mut program = program.clone();
+            async move { supervise(&mut program, RESTART, grace, &task).await }
+        });
+    }
+
+    /// Terminates all processes and waits for them to exit.
+    pub(crate) async fn stop(self) {
+        self.tasks.stop().await;
+    }
+}
+
+#[derive(Clone)]
+struct Supervised {
+    process: Process,
+    failures: mpsc::Sender<Failure>,
+}
+
+#[async_trait]
+impl Program for Supervised {
+    async fn start(&mut self) -> io::Result<Child> {
+        let Process { args, log, pid_file, .. } = self.process.clone();
+        let mut command = Command::new(current_executable());
+        command.args(args).stdin(Stdio::null());
+        Child::spawn(Launch { command, log: Some(log), pid_file: Some(pid_file) }).await
+    }
+
+    fn failed(&mut self, reason: &str, restart_in: Duration) {
+        let failure = Failure { process: self.process.clone(), reason: reason.to_owned(), restart_in };
+        let _ = self.failures.try_send(failure);
+    }
+}
