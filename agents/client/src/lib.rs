@@ -34,11 +34,11 @@ pub mod quarantine;
 pub mod quota;
 mod resource_views;
 mod rest_metrics;
-pub mod tls;
 pub mod transport;
 pub mod volume_claims;
 pub mod workqueue;
 
+pub use ::transport::tls;
 pub use event_queue::EventQueue;
 pub use event_recorder::Recorder;
 pub use informer::{Change, Informer, Informers, ObjectKey};

@@ -1,5 +1,5 @@
 //! The HTTP/2 transport to the API server, with failover. Requests go to one master at a time: either the
-//! leader or any reachable one.
+//! leader or any reachable one. They never pass through a proxy.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,24 +14,17 @@ use http::header::{AUTHORIZATION, HeaderValue, USER_AGENT};
 use http::{Request, Response, StatusCode, Uri};
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
-use hyper::rt::ReadBufCursor;
-use hyper_util::client::legacy::Client as HyperClient;
-use hyper_util::client::legacy::connect::{Connected, Connection as HyperConnection};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use kube::client::Body;
-use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 use tower::{BoxError, Service};
+use transport::client::Incoming;
+use transport::tls::{ClientTls, TlsError};
+use transport::{Client as Http, Connector, Route};
 
 use crate::leader_election::{LEADER_PATH, Leader, choose};
 use crate::rest_metrics::RequestTimer;
-use crate::tls::{ClientTls, TlsError};
 
 /// Timeout for connecting and for HTTP/2 keepalive pings, which bounds how long a dead connection goes
 /// unnoticed.
@@ -192,18 +185,17 @@ fn describe(response: &Result<Leader, PollError>) -> String {
     }
 }
 
-type Http = HyperClient<Connector, Body>;
-
 /// Builds an HTTP/2 client. `path_timeout` bounds connecting and keepalive pings; without it the caller must
 /// apply its own timeout.
 fn http_client(tls: &ClientTls, path_timeout: Option<Duration>) -> Result<Http, TlsError> {
-    let connector = Connector { tls: TlsConnector::from(tls.config()?), path_timeout };
-    let mut builder = HyperClient::builder(TokioExecutor::new());
-    builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new()).http2_only(true);
+    let mut connector = Connector::new(Route::Cluster).with_tls(tls.config()?);
+    let mut options = Http::options();
+    options.http2_only(true);
     if let Some(path_timeout) = path_timeout {
-        builder.http2_keep_alive_interval(path_timeout).http2_keep_alive_timeout(path_timeout);
+        connector = connector.with_timeout(path_timeout);
+        options.http2_keep_alive_interval(path_timeout).http2_keep_alive_timeout(path_timeout);
     }
-    Ok(builder.build(connector))
+    Ok(Http::new(connector, &options))
 }
 
 /// Sends one request to one server, without failover; used for joining and by tools. There is no timeout,
@@ -215,25 +207,14 @@ pub async fn request_once(
     response_bytes_max: usize,
 ) -> Result<(StatusCode, Bytes), BoxError> {
     let http = http_client(tls, None)?;
-    let mut request = request.map(|bytes| Body::from(bytes.to_vec()));
+    let mut request = request.map(transport::Body::full);
     if let Some(token) = bearer_token {
         request.headers_mut().insert(AUTHORIZATION, HeaderValue::from_str(&format!("Bearer {token}"))?);
     }
-    let response = http.request(request).await.map_err(with_sources)?;
+    let response = http.request(request).await?;
     let status = response.status();
     let body = Limited::new(response.into_body(), response_bytes_max).collect().await?.to_bytes();
     Ok((status, body))
-}
-
-/// Flattens an error's source chain into its message. hyper's own message is only "client error (Connect)".
-fn with_sources(error: impl std::error::Error) -> BoxError {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        text = format!("{text}: {inner}");
-        source = inner.source();
-    }
-    text.into()
 }
 
 /// The current destination of requests.
@@ -296,9 +277,10 @@ impl LeaderPoller {
         let request_leader = async {
             let uri =
                 rebase(server, &Uri::from_static(LEADER_PATH)).map_err(|error| unreachable(error.into()))?;
-            let request = Request::get(uri).body(Body::empty()).map_err(|error| unreachable(error.into()))?;
-            let response =
-                self.http.request(request).await.map_err(|error| unreachable(with_sources(error)))?;
+            let request = Request::get(uri)
+                .body(transport::Body::default())
+                .map_err(|error| unreachable(error.into()))?;
+            let response = self.http.request(request).await.map_err(|error| unreachable(error.into()))?;
             if response.status() != StatusCode::OK {
                 return Err(PollError::NoLeader);
             }
@@ -409,7 +391,7 @@ impl Service<Request<Body>> for Transport {
             if let Some(bearer) = this.bearer.clone() {
                 request.headers_mut().insert(AUTHORIZATION, bearer);
             }
-            let response = http.request(request);
+            let response = http.request(request.map(transport::Body::new));
             let response = if streams {
                 tokio::select! {
                     response = response => response,
@@ -418,7 +400,7 @@ impl Service<Request<Body>> for Transport {
             } else {
                 tokio::time::timeout(this.request_timeout, response).await?
             };
-            let response = response.map_err(with_sources)?;
+            let response = response?;
             let moved = streams.then(|| Box::pin(moved.cancelled_owned()));
             Ok(response.map(|body| ResponseBody { body, moved }))
         };
@@ -452,78 +434,6 @@ impl http_body::Body for ResponseBody {
             return Poll::Ready(None);
         }
         Pin::new(&mut self.body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(Into::into)))
-    }
-}
-
-/// A TCP and TLS connector with an optional timeout.
-#[derive(Clone)]
-struct Connector {
-    tls: TlsConnector,
-    path_timeout: Option<Duration>,
-}
-
-impl Service<Uri> for Connector {
-    type Response = TlsConnection;
-    type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<TlsConnection, BoxError>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let Connector { tls, path_timeout } = self.clone();
-        Box::pin(async move {
-            let host = uri.host().ok_or("the URL has no host")?.trim_matches(['[', ']']).to_owned();
-            let port = uri.port_u16().unwrap_or(443);
-            let open = async {
-                let tcp = TcpStream::connect((host.as_str(), port)).await?;
-                tcp.set_nodelay(true)?;
-                let name = ServerName::try_from(host.clone())?;
-                Ok::<_, BoxError>(TlsConnection { stream: TokioIo::new(tls.connect(name, tcp).await?) })
-            };
-            let Some(path_timeout) = path_timeout else { return open.await };
-            tokio::time::timeout(path_timeout, open).await.map_err(|_| "connection timed out")?
-        })
-    }
-}
-
-/// A TLS stream adapted to hyper's client traits.
-struct TlsConnection {
-    stream: TokioIo<TlsStream<TcpStream>>,
-}
-
-impl HyperConnection for TlsConnection {
-    fn connected(&self) -> Connected {
-        Connected::new().negotiated_h2()
-    }
-}
-
-impl hyper::rt::Read for TlsConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: ReadBufCursor<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buf)
-    }
-}
-
-impl hyper::rt::Write for TlsConnection {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

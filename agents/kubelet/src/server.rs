@@ -23,4 +23,3 @@ pub(crate) mod state;
 pub(crate) mod stream_limit;
 mod summary;
 pub(crate) mod tunnel;
-mod unauthorized;

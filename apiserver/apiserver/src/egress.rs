@@ -6,20 +6,19 @@
 //! the kubelet is unreachable.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::BoxError;
-use axum::body::Body;
 use http::header::HOST;
-use http::{Request, StatusCode};
+use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
-use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use registry::{ReadAt, Registry};
-use tokio::net::TcpStream;
+use transport::client::send_over;
+use transport::{Body, BoxError, Route, Stream};
 
-use crate::node_proxy::{NodeDialer, NodeStream, kubelet_address};
+use crate::node_proxy::{NodeDialer, kubelet_address};
 
 /// Time after which a direct connection is tried alongside a tunnel that is still opening.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
@@ -52,11 +51,22 @@ pub(crate) struct Egress {
     kubelets: Option<(Arc<Registry>, Arc<dyn NodeDialer>)>,
 }
 
-type Dialed = io::Result<Box<dyn NodeStream>>;
+type Dialed = io::Result<Stream>;
 
 impl Egress {
     pub(crate) fn new(registry: Arc<Registry>, nodes: Option<Arc<dyn NodeDialer>>) -> Egress {
         Egress { kubelets: nodes.map(|nodes| (registry, nodes)) }
+    }
+
+    /// Returns the route for URLs whose authority is that of a [`Destination`].
+    pub(crate) fn route(&self) -> Route {
+        let egress = self.clone();
+        Route::Tunnel(Arc::new(move |url: &Uri| {
+            let destination =
+                Destination::from_authority(url.authority().map_or("", |authority| authority.as_str()));
+            let egress = egress.clone();
+            Box::pin(async move { egress.dial(&destination).await })
+        }))
     }
 
     /// Connects to `destination`. The caller applies the timeout.
@@ -91,9 +101,7 @@ fn both(direct: &io::Error, node: &str, tunnel: &BoxError) -> io::Error {
 }
 
 async fn dial_directly(address: &str) -> Dialed {
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    Ok(Box::new(stream))
+    transport::connector::dial(address).await.map_err(io::Error::other)
 }
 
 /// Returns the outcome of the kubelet's attempt to connect, which is final, or the reason why it made none.
@@ -107,26 +115,25 @@ async fn open_tunnel(
     let nodes = catalog.stored_kind("", "nodes").ok_or("nodes are not served")?;
     let stored = registry.get(nodes, "", node, ReadAt::Any).await?;
     let kubelet = kubelet_address(&registry::decode(nodes, &stored).await?)?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(dialer.dial(&kubelet).await?)).await?;
-    let exchange = async {
-        let request = Request::connect(address).header(HOST, address).body(Body::empty())?;
-        let response = sender.send_request(request).await?;
-        match response.status() {
-            StatusCode::OK => {
-                let stream = TokioIo::new(hyper::upgrade::on(response).await?);
-                Ok::<Dialed, BoxError>(Ok(Box::new(stream)))
-            }
-            StatusCode::BAD_GATEWAY => {
-                let reason = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await?.to_bytes();
-                Ok(Err(io::Error::other(String::from_utf8_lossy(&reason).into_owned())))
-            }
-            status => Err(format!("unexpected status {status}").into()),
+    let request = Request::connect(address).header(HOST, address).body(Body::default())?;
+    let response = send_over(dialer.dial(&kubelet).await?, request).await?;
+    match response.status() {
+        StatusCode::OK => Ok(Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))),
+        StatusCode::BAD_GATEWAY => {
+            let reason = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await?.to_bytes();
+            Ok(Err(io::Error::other(String::from_utf8_lossy(&reason).into_owned())))
         }
-    };
-    tokio::pin!(exchange);
-    tokio::select! {
-        result = &mut exchange => result,
-        // The connection completes when it hands over its stream.
-        _ = connection.with_upgrades() => exchange.await,
+        status => Err(format!("unexpected status {status}").into()),
     }
+}
+
+/// Returns whether `ip` is a routable unicast address. Addresses that tenants can write must be, to prevent SSRF.
+pub(crate) fn is_routable(ip: IpAddr) -> bool {
+    // Unwrap IPv4-mapped IPv6 addresses.
+    let ip = ip.to_canonical();
+    let link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !(link_local || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
 }

@@ -63,9 +63,7 @@ pub use audit::{AuditPolicy, AuditPolicyError, AuditSink};
 pub use extension::{Extension, ExtensionHandler};
 pub use listener::TlsConfig;
 pub use metrics::MetricsSource;
-pub use node_proxy::{NodeAddress, NodeDialer, NodeStream};
+pub use node_proxy::{NodeAddress, NodeDialer};
 pub use request::info::RequestInfo;
 pub use server::{ApiServer, ApiServerConfig, InProcess, StartError};
-pub use webhook_client::{
-    ServiceReference, TlsOptions, WebhookClient, WebhookConfig, WebhookError, WebhookTarget,
-};
+pub use webhook_client::{ServiceReference, WebhookClient, WebhookConfig, WebhookError, WebhookTarget};

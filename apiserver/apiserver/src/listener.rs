@@ -1,45 +1,42 @@
-//! The HTTPS listener: TLS, connection limits and graceful shutdown. The upstream counterpart is
-//! `k8s.io/apiserver/pkg/server/secure_serving.go`.
+//! The HTTPS listener: its certificates and limits, and the identity of each connection. The upstream counterpart
+//! is `k8s.io/apiserver/pkg/server/secure_serving.go`.
 
 mod client_auth;
-mod connections;
-mod counted_stream;
 mod unread_body;
 
-use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use auth::ClientCertificate;
+use futures::future::BoxFuture;
 use http::Request;
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::ResolvesServerCert;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::CancellationToken;
+use tokio::net::TcpListener;
+use transport::listener::{Connection, ConnectionLimits, Connections, Listener, Shutdown};
+use transport::server::{Executor, HttpServer, Incoming};
 
 use self::client_auth::ClientVerifier;
-use self::connections::{ConnectionSlot, Connections};
-use self::counted_stream::CountedStream;
 use crate::filters::authentication::Peer;
 use crate::filters::{FilterChain, OnAuthenticated};
 use crate::flow_control::tenant_of;
+use crate::tasks::Tasks;
 
-/// Timeout for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent connections across all listeners. An HTTP/2 client needs only one.
+const CONNECTIONS_MAX: usize = 4096;
+const CONNECTIONS_MIN: usize = 16;
+/// The connections take at most one in this many file descriptors. The store, the etcd API and the connections
+/// that requests open to kubelets and webhooks need the others.
+const DESCRIPTORS_PER_CONNECTION: usize = 4;
+/// Maximum number of reserved connections, and the file descriptors that they leave to everything else.
+const RESERVED_MAX: usize = 32_768;
+const UNRESERVED_DESCRIPTORS: usize = 12_288;
 /// A node needs one connection, and a second one while it replaces the first.
 const RESERVED_CONNECTIONS_PER_NODE: usize = 4;
-/// Maximum total size of a request's headers.
-const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Timeout for reading HTTP/1 request headers (including keep-alive idle time), and for the first request on
 /// any connection.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(120);
@@ -107,19 +104,38 @@ pub(crate) struct Acceptor {
     chain: Arc<FilterChain>,
     tls: RwLock<Tls>,
     connections: Arc<Connections>,
+    http: HttpServer,
 }
 
-/// Completes if no request arrives within `timeout`. Never completes once a request has arrived.
-async fn idle_timeout(got_request: &CancellationToken, timeout: Duration) {
-    if tokio::time::timeout(timeout, got_request.cancelled()).await.is_ok() {
-        std::future::pending::<()>().await;
-    }
+/// Returns the limits for a process that may open `descriptors` files, or any number.
+fn connection_limits(descriptors: Option<u64>) -> ConnectionLimits {
+    let descriptors = descriptors.and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX);
+    let shared = (descriptors / DESCRIPTORS_PER_CONNECTION).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX);
+    let reserved = descriptors.saturating_sub(UNRESERVED_DESCRIPTORS).min(RESERVED_MAX);
+    // A single host cannot starve the others.
+    ConnectionLimits { shared, per_address: shared / 4 * 3, reserved }
+}
+
+fn http_server(tasks: &Tasks) -> HttpServer {
+    let owner = tasks.clone();
+    let mut http = HttpServer::new(Executor::Tracked(Arc::new(move |task| owner.spawn(task))));
+    http.drain = tasks.stop.clone();
+    http.first_request_timeout = Some(HEADERS_TIMEOUT);
+    http.options.http1().header_read_timeout(HEADERS_TIMEOUT);
+    http.options
+        .http2()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_send_buf_size(STREAM_BUFFER_BYTES)
+        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
+    http
 }
 
 impl Acceptor {
     pub(crate) fn new(chain: Arc<FilterChain>, tls: Tls) -> Arc<Acceptor> {
-        let connections = Connections::new(getrlimit(Resource::Nofile).current);
-        Arc::new(Acceptor { chain, tls: RwLock::new(tls), connections })
+        let connections = Connections::new(connection_limits(getrlimit(Resource::Nofile).current));
+        let http = http_server(&chain.server.tasks);
+        Arc::new(Acceptor { chain, tls: RwLock::new(tls), connections, http })
     }
 
     /// Selects the serving certificate of new connections with `resolver`.
@@ -143,70 +159,18 @@ impl Acceptor {
         (tls.generation, tls.clients.as_ref().and_then(|clients| clients.identify(presented, now)))
     }
 
-    /// Spawns the accept loop, which runs until the server stops. Accept errors, such as file descriptor
-    /// exhaustion, cause a short backoff and never close the listener.
-    pub(crate) fn spawn_listener(self: &Arc<Self>, listener: TcpListener) {
-        let serving = Arc::clone(self);
-        self.chain.server.tasks.spawn(async move {
-            let stop = serving.chain.server.tasks.stop.clone();
-            loop {
-                let accepted = tokio::select! {
-                    () = stop.cancelled() => return,
-                    accepted = listener.accept() => accepted,
-                };
-                match accepted {
-                    Ok((stream, address)) => {
-                        let Some(slot) = serving.connections.reserve(address.ip()) else {
-                            tracing::debug!(%address, "rejecting connection: limit reached");
-                            continue;
-                        };
-                        let connection = Arc::clone(&serving);
-                        serving.chain.server.tasks.spawn(async move {
-                            let displaced = slot.displaced.clone();
-                            displaced
-                                .run_until_cancelled(connection.serve_connection(
-                                    stream,
-                                    address,
-                                    Arc::new(slot),
-                                ))
-                                .await;
-                        });
-                        // Lets a displaced connection close its socket before the next one is accepted.
-                        tokio::task::yield_now().await;
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to accept connection");
-                        tokio::time::sleep(Duration::from_millis(50)).await;
-                    }
-                }
-            }
-        });
+    /// Spawns the accept loop, which runs until the server stops.
+    pub(crate) fn spawn_listener(self: &Arc<Self>, socket: TcpListener) {
+        let (tasks, current, serving) = (&self.chain.server.tasks, Arc::clone(self), Arc::clone(self));
+        let tls = Arc::new(move || Arc::clone(&current.tls.read().config));
+        let shutdown = Shutdown { stop: tasks.stop.clone(), abort: tasks.abort.clone() };
+        let listener = Listener::new(Some(tls), Arc::clone(&self.connections));
+        tasks.tracker.spawn(listener.serve(socket, shutdown, move |connection| serving.serve(connection)));
     }
 
-    /// Performs the TLS handshake, then serves requests until the client disconnects or the server stops.
-    async fn serve_connection(
-        self: Arc<Self>,
-        stream: TcpStream,
-        address: SocketAddr,
-        slot: Arc<ConnectionSlot>,
-    ) {
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "failed to set TCP_NODELAY");
-        }
-        let stream = CountedStream::new(stream, Arc::clone(&slot));
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.tls.read().config));
-        let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => {
-                tracing::debug!(%address, %error, "TLS handshake failed");
-                return;
-            }
-            Err(_) => {
-                tracing::debug!(%address, "TLS handshake timed out");
-                return;
-            }
-        };
-        let presented = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    /// Serves requests until the client disconnects or the server stops.
+    fn serve(self: &Arc<Self>, connection: Connection) -> BoxFuture<'static, ()> {
+        let Connection { stream, address, certificates: presented, slot } = connection;
         let ((generation, certificate), now) = (self.identify(&presented), self.chain.server.registry.now());
         if let Some(user) = certificate.as_ref().and_then(|certificate| certificate.user(now).ok()) {
             let is_in = |group: &str| user.groups.iter().any(|own| own == group);
@@ -218,12 +182,9 @@ impl Acceptor {
             slot.mark_authenticated(&tenant_of(&user));
         }
         let verified = Mutex::new((generation, Arc::new(Peer::Tls { address, certificate })));
-        let acceptor = Arc::clone(&self);
-        let got_request = CancellationToken::new();
-        let first = got_request.clone();
+        let acceptor = Arc::clone(self);
         let on_authenticated = OnAuthenticated(Arc::new(move |tenant| slot.mark_authenticated(tenant)));
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            first.cancel();
+        self.http.serve(stream, move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(on_authenticated.clone());
             let mut verified = verified.lock();
             if verified.0 != acceptor.tls.read().generation {
@@ -231,44 +192,11 @@ impl Acceptor {
                 *verified = (generation, Arc::new(Peer::Tls { address, certificate }));
             }
             let (chain, peer) = (Arc::clone(&acceptor.chain), Arc::clone(&verified.1));
-            // Boxed, or the task of a watch would keep the space of this large future until the watch ends.
             Box::pin(async move {
                 let response = unread_body::discarding(request, |request| chain.serve(&peer, request)).await;
-                Ok::<_, Infallible>(response)
+                response.map(transport::Body::new)
             })
-        });
-        let tasks = &self.chain.server.tasks;
-        let mut builder = auto::Builder::new(tasks.clone());
-        builder
-            .http1()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADERS_TIMEOUT)
-            .max_headers(128)
-            .max_buf_size(HEADER_BYTES_MAX as usize);
-        builder
-            .http2()
-            .timer(TokioTimer::new())
-            .max_header_list_size(HEADER_BYTES_MAX)
-            .max_concurrent_streams(STREAMS_MAX)
-            .max_send_buf_size(STREAM_BUFFER_BYTES)
-            .keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-        let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-        let mut connection = std::pin::pin!(connection);
-        let result = tokio::select! {
-            result = connection.as_mut() => result,
-            () = tasks.stop.cancelled() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-            () = idle_timeout(&got_request, HEADERS_TIMEOUT) => {
-                tracing::debug!(%address, "closing connection: no request received");
-                return;
-            }
-        };
-        if let Err(error) = result {
-            tracing::debug!(%address, %error, "connection closed with an error");
-        }
+        })
     }
 }
 
@@ -276,11 +204,10 @@ impl Acceptor {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn idle_timeout_fires_only_before_the_first_request() {
-        let (got_request, timeout) = (CancellationToken::new(), Duration::from_millis(10));
-        idle_timeout(&got_request, timeout).await;
-        got_request.cancel();
-        assert!(tokio::time::timeout(timeout * 3, idle_timeout(&got_request, timeout)).await.is_err());
+    #[test]
+    fn connection_limits_follow_the_open_file_limit() {
+        let limits = [Some(1024), Some(20_000), None].map(connection_limits);
+        assert_eq!(limits.map(|limits| limits.shared), [256, 4096, 4096]);
+        assert_eq!(limits.map(|limits| limits.reserved), [0, 7712, 32_768]);
     }
 }

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE};
 use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
-use hyper::client::conn::http1;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
+use transport::Stream;
+use transport::client::send_over;
 
 use crate::audit::UpgradeScope;
 use crate::response::HandlerResult;
@@ -30,13 +30,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of connections that one tenant may be opening to one kubelet. A kubelet cannot tell the tenants behind a
 /// master apart during the TLS handshake, so a larger burst would displace the connections of others.
 pub(crate) const DIALS_MAX: usize = 16;
-/// The part of a backend's response that is buffered for a client that does not read. It also limits the headers.
-const BUFFER_BYTES: usize = 64 * 1024;
-
-/// A TLS connection to a kubelet whose certificate has been verified.
-pub trait NodeStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> NodeStream for T {}
 
 /// The address of a kubelet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,8 +45,8 @@ pub struct NodeAddress {
 /// Opens connections to kubelets, authenticating with the API server's client certificate.
 #[async_trait]
 pub trait NodeDialer: Send + Sync + 'static {
-    /// Opens a new connection.
-    async fn dial(&self, address: &NodeAddress) -> io::Result<Box<dyn NodeStream>>;
+    /// Opens a new TLS connection, and verifies the kubelet's certificate.
+    async fn dial(&self, address: &NodeAddress) -> io::Result<Stream>;
 }
 
 /// Hop-by-hop and credential headers, which are not forwarded.
@@ -116,30 +109,17 @@ pub(crate) async fn get(
     let failed = |error: &dyn std::fmt::Display| {
         ApiError::internal(format_args!("request to node {} failed: {error}", address.node))
     };
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
-    let exchange = async {
-        let request = Request::get(target)
-            .header(HOST, format!("{}:{}", address.host, address.port))
-            .header(CONNECTION, "close")
-            .body(Body::empty())
-            .map_err(|error| failed(&error))?;
-        let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), bytes_max).collect().await;
-        let body = body.map_err(|error| failed(&error))?.to_bytes();
-        if status == StatusCode::OK {
-            Ok(body)
-        } else {
-            Err(failed(&format_args!("unexpected status {status}")))
-        }
-    };
-    tokio::pin!(exchange);
-    tokio::select! {
-        result = &mut exchange => result,
-        // The connection may close after the full response has been buffered.
-        _ = connection => exchange.await,
+    let request = Request::get(target)
+        .header(HOST, format!("{}:{}", address.host, address.port))
+        .header(CONNECTION, "close")
+        .body(transport::Body::default())
+        .map_err(|error| failed(&error))?;
+    let response = send_over(stream, request).await.map_err(|error| failed(&error))?;
+    if response.status() != StatusCode::OK {
+        return Err(failed(&format_args!("unexpected status {}", response.status())));
     }
+    let body = Limited::new(response.into_body(), bytes_max).collect().await;
+    Ok(body.map_err(|error| failed(&error))?.to_bytes())
 }
 
 fn dial_error(address: &NodeAddress, error: &dyn std::fmt::Display) -> ApiError {
@@ -151,7 +131,7 @@ fn dial_error(address: &NodeAddress, error: &dyn std::fmt::Display) -> ApiError 
 
 /// Proxies a request over a dedicated connection, tunneling it if the backend upgrades the protocol.
 pub(crate) async fn forward_over(
-    stream: Box<dyn NodeStream>,
+    stream: Stream,
     tasks: &Tasks,
     host: &str,
     target: &str,
@@ -159,26 +139,16 @@ pub(crate) async fn forward_over(
 ) -> HandlerResult {
     let failed =
         |error: &dyn std::fmt::Display| ApiError::internal(format_args!("error proxying to {host}: {error}"));
-    let handshake = http1::Builder::new().max_buf_size(BUFFER_BYTES).handshake(TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.map_err(|error| failed(&error))?;
-    let stop = tasks.stop.clone();
-    tasks.spawn(async move {
-        // Completes when the response ends or the stream is handed to the tunnel.
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "proxy connection failed");
-        }
-    });
-
     let client_upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let uri: Uri = target.parse().map_err(|error: http::uri::InvalidUri| failed(&error))?;
-    let mut outgoing = Request::new(std::mem::take(request.body_mut()));
+    let mut outgoing = Request::new(transport::Body::new(std::mem::take(request.body_mut())));
     *outgoing.method_mut() = request.method().clone();
     *outgoing.uri_mut() = uri;
     *outgoing.headers_mut() = forwarded_headers(request.headers());
     if let Ok(host) = HeaderValue::from_str(host) {
         outgoing.headers_mut().insert(HOST, host);
     }
-    let result = tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(outgoing)).await;
+    let result = tokio::time::timeout(RESPONSE_TIMEOUT, send_over(stream, outgoing)).await;
     let mut response = match result {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Err(failed(&error)),
@@ -198,6 +168,7 @@ pub(crate) async fn forward_over(
     let node_upgrade = hyper::upgrade::on(&mut response);
     let scope = UpgradeScope::default();
     response.extensions_mut().insert(scope.clone());
+    let stop = tasks.stop.clone();
     tasks.spawn(async move {
         let _scope = scope;
         tokio::select! {

@@ -47,9 +47,3 @@ impl Tasks {
         self.jobs.stop().await;
     }
 }
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Tasks {
-    fn execute(&self, task: F) {
-        self.spawn(task);
-    }
-}

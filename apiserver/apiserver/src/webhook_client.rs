@@ -1,10 +1,10 @@
 //! The HTTPS client for webhooks and extension API servers. The upstream counterpart is `ClientManager` in
 //! `k8s.io/apiserver/pkg/util/webhook`.
 //!
-//! A Service is resolved to one of its ready endpoints for each request, and reached through `egress`. Only
-//! HTTP/1.1 is used, which spreads concurrent requests over the endpoints. Redirects are not followed.
+//! A Service is resolved to one of its ready endpoints for each request, and reached through `egress`. A URL is
+//! outside the cluster, and reached through `HTTPS_PROXY` if that applies. Only HTTP/1.1 is used,
+//! which spreads concurrent requests over the endpoints. Redirects are not followed.
 
-pub(crate) mod dial;
 pub(crate) mod service_resolver;
 
 use std::collections::VecDeque;
@@ -15,18 +15,15 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response, Uri};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
 use registry::Registry;
 use serde_json::Value;
+use transport::tls::{ClientTls, TlsError, Trust};
+use transport::{Body, BoxError, Client, Connector, Route, Stream, describe};
 
-use self::dial::Connector;
-pub use self::dial::TlsOptions;
 pub use self::service_resolver::ServiceReference;
-use crate::egress::{Destination, Egress};
-use crate::node_proxy::NodeStream;
+use crate::egress::Egress;
 
 /// Number of TLS configurations whose connections are kept. The least recently used one is dropped first.
 const POOLS_MAX: usize = 200;
@@ -53,7 +50,7 @@ pub struct WebhookConfig {
     /// The location.
     pub target: WebhookTarget,
     /// Server verification and the client certificate.
-    pub tls: TlsOptions,
+    pub tls: ClientTls,
     /// Token for the `Authorization` header.
     pub bearer_token: Option<String>,
     /// Size above which a response is an error.
@@ -62,7 +59,7 @@ pub struct WebhookConfig {
 
 impl WebhookConfig {
     /// Creates a configuration without a token.
-    pub fn new(target: WebhookTarget, tls: TlsOptions) -> WebhookConfig {
+    pub fn new(target: WebhookTarget, tls: ClientTls) -> WebhookConfig {
         WebhookConfig { target, tls, bearer_token: None, response_bytes_max: RESPONSE_BYTES_MAX }
     }
 
@@ -78,7 +75,12 @@ impl WebhookConfig {
         // Keeping an undecodable bundle prevents a fallback to the system's CAs.
         let encoded = config["caBundle"].as_str().unwrap_or_default();
         let ca_bundle = BASE64_STANDARD.decode(encoded).unwrap_or_else(|_| encoded.into());
-        WebhookConfig::new(target, TlsOptions { ca_bundle, ..TlsOptions::default() })
+        let trust = if ca_bundle.is_empty() {
+            Trust::System
+        } else {
+            Trust::Ca(String::from_utf8_lossy(&ca_bundle).into_owned())
+        };
+        WebhookConfig::new(target, ClientTls { trust, identity: None })
     }
 
     /// Returns the URL as the webhook sees it.
@@ -97,15 +99,23 @@ impl WebhookConfig {
 #[error("{0}")]
 pub struct WebhookError(pub String);
 
-type Pool = Client<Connector, Full<Bytes>>;
+/// The connections to the replicas of one server.
+struct Pool {
+    tls: ClientTls,
+    server_name: String,
+    /// A URL may have the host name of a Service, but takes another route.
+    is_service: bool,
+    connector: Connector,
+    client: Client,
+}
 
 /// An HTTPS client with a bounded cache of connections. The default one reaches URLs only.
 #[derive(Default)]
 pub struct WebhookClient {
     registry: Option<Arc<Registry>>,
     egress: Egress,
-    /// By TLS options and server name, the most recently used last.
-    pools: Mutex<VecDeque<(TlsOptions, String, Connector, Pool)>>,
+    /// The most recently used last.
+    pools: Mutex<VecDeque<Arc<Pool>>>,
 }
 
 impl WebhookClient {
@@ -158,12 +168,12 @@ impl WebhookClient {
     }
 
     /// Opens a dedicated connection, for a request that streams or upgrades. The caller applies the timeout.
-    pub(crate) async fn connect(&self, config: &WebhookConfig) -> Result<Box<dyn NodeStream>, WebhookError> {
+    pub(crate) async fn connect(&self, config: &WebhookConfig) -> Result<Stream, WebhookError> {
         let connect = async {
-            let (destination, connector, _) = self.route(config, &config.url().parse()?).await?;
-            Ok(Box::new(connector.connect(&destination).await?) as Box<dyn NodeStream>)
+            let (destination, pool) = self.route(config, &config.url().parse()?).await?;
+            Ok(pool.connector.connect(&format!("https://{destination}").parse()?).await?)
         };
-        connect.await.map_err(|error: axum::BoxError| WebhookError(describe(&*error)))
+        connect.await.map_err(|error: BoxError| WebhookError(describe(&*error)))
     }
 
     async fn send(
@@ -177,19 +187,19 @@ impl WebhookClient {
     ) -> Result<Response<Bytes>, WebhookError> {
         let exchange = async {
             let uri: Uri = url.parse()?;
-            let (destination, _, pool) = self.route(config, &uri).await?;
+            let (destination, pool) = self.route(config, &uri).await?;
             let path = uri.path_and_query().map_or("/", |path| path.as_str()).trim_start_matches('/');
             if let Some(token) = &config.bearer_token {
                 request = request.header(AUTHORIZATION, format!("Bearer {token}"));
             }
             let request = request
-                .uri(format!("https://{}/{path}", destination.to_authority()))
+                .uri(format!("https://{destination}/{path}"))
                 .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
                 .header(USER_AGENT, "kube-apiserver-admission")
-                .body(Full::from(body))?;
-            let (parts, body) = pool.request(request).await?.into_parts();
+                .body(Body::full(body))?;
+            let (parts, body) = pool.client.request(request).await?.into_parts();
             let body = Limited::new(body, config.response_bytes_max).collect().await?;
-            Ok::<_, axum::BoxError>(Response::from_parts(parts, body.to_bytes()))
+            Ok::<_, BoxError>(Response::from_parts(parts, body.to_bytes()))
         };
         let reason = match tokio::time::timeout(timeout, Box::pin(exchange)).await {
             Ok(Ok(response)) => return Ok(response),
@@ -199,45 +209,47 @@ impl WebhookClient {
         Err(WebhookError(format!("{verb} {url:?}: {reason}")))
     }
 
-    /// Returns the destination of `uri`, and the means to dial it.
-    async fn route(
-        &self,
-        config: &WebhookConfig,
-        uri: &Uri,
-    ) -> Result<(Destination, Connector, Pool), axum::BoxError> {
+    /// Returns the authority to dial for `uri`, and the means to dial it.
+    async fn route(&self, config: &WebhookConfig, uri: &Uri) -> Result<(String, Arc<Pool>), BoxError> {
         let host = uri.host().filter(|_| uri.scheme_str() == Some("https")).ok_or("not an https URL")?;
         let destination = match (&config.target, &self.registry) {
-            (WebhookTarget::Url(_), _) => {
-                Destination { address: format!("{host}:{}", uri.port_u16().unwrap_or(443)), node: None }
+            (WebhookTarget::Url(_), _) => format!("{host}:{}", uri.port_u16().unwrap_or(443)),
+            (WebhookTarget::Service(service, _), Some(registry)) => {
+                service.resolve(registry).await?.to_authority()
             }
-            (WebhookTarget::Service(service, _), Some(registry)) => service.resolve(registry).await?,
             (WebhookTarget::Service(..), None) => return Err("this client cannot resolve Services".into()),
         };
+        Ok((destination, self.pool(config, host)?))
+    }
+
+    fn pool(&self, config: &WebhookConfig, host: &str) -> Result<Arc<Pool>, TlsError> {
+        let is_service = matches!(config.target, WebhookTarget::Service(..));
         let mut pools = self.pools.lock();
-        let found = pools.iter().position(|(tls, name, ..)| name == host && *tls == config.tls);
-        let entry = match found.and_then(|index| pools.remove(index)) {
-            Some(entry) => entry,
+        let found = pools.iter().position(|pool| {
+            pool.server_name == host && pool.is_service == is_service && pool.tls == config.tls
+        });
+        let pool = match found.and_then(|index| pools.remove(index)) {
+            Some(pool) => pool,
             None => {
-                let connector = Connector::new(self.egress.clone(), &config.tls, host)?;
-                let pool = Client::builder(TokioExecutor::new())
-                    .pool_timer(TokioTimer::new())
-                    .pool_idle_timeout(IDLE_TIMEOUT)
-                    .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
-                    .build(connector.clone());
-                (config.tls.clone(), host.to_owned(), connector, pool)
+                let route = if is_service { self.egress.route() } else { Route::external() };
+                let connector =
+                    Connector::new(route).with_tls(config.tls.http1_config()?).with_server_name(host);
+                let mut options = Client::options();
+                options.pool_idle_timeout(IDLE_TIMEOUT).pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
+                let client = Client::new(connector.clone(), &options);
+                Arc::new(Pool {
+                    tls: config.tls.clone(),
+                    server_name: host.to_owned(),
+                    is_service,
+                    connector,
+                    client,
+                })
             }
         };
-        let route = (destination, entry.2.clone(), entry.3.clone());
         if pools.len() >= POOLS_MAX {
             pools.pop_front();
         }
-        pools.push_back(entry);
-        Ok(route)
+        pools.push_back(Arc::clone(&pool));
+        Ok(pool)
     }
-}
-
-/// Joins the messages of an error and its causes.
-fn describe(error: &(dyn std::error::Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

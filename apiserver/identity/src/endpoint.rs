@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use client::kube;
-use client::kube::config::{KubeConfigOptions, Kubeconfig};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request, Uri};
 use http_body_util::{BodyExt, Limited};
+use kubeconfig::{Config, Kubeconfig};
 use serde_json::Value;
 use tokio::sync::Semaphore;
+use transport::{BoxError, Route};
 
 use crate::config::ConfigError;
 
@@ -27,7 +27,7 @@ pub(crate) enum CallError {
 }
 
 pub(crate) struct Endpoint {
-    client: kube::Client,
+    client: kubeconfig::Client,
     url: Uri,
     calls: Semaphore,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     /// Trusts the DER certificates `authorities`, or the system's CAs if there are none.
     pub(crate) fn new(url: Uri, authorities: &[Vec<u8>]) -> Result<Endpoint, ConfigError> {
-        let mut config = kube::Config::new(url);
+        let mut config = Config::new(url);
         config.root_cert = (!authorities.is_empty()).then(|| authorities.to_vec());
         Endpoint::with_config(config)
     }
@@ -44,19 +44,17 @@ impl Endpoint {
     pub(crate) async fn from_kubeconfig(path: &Path) -> Result<Endpoint, ConfigError> {
         let failed = |error| ConfigError::new(error).at(path.display());
         let file = Kubeconfig::read_from(path).map_err(failed)?;
-        let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await;
-        Endpoint::with_config(config.map_err(failed)?)
+        let config = kubeconfig::current_context(file).map_err(failed)?;
+        Endpoint::with_config(config)
     }
 
-    fn with_config(mut config: kube::Config) -> Result<Endpoint, ConfigError> {
+    fn with_config(mut config: Config) -> Result<Endpoint, ConfigError> {
         // The client appends each request's path to its base URL, which would add a slash.
         let url = config.cluster_url.clone();
         let mut base = url.clone().into_parts();
         base.path_and_query = Some(http::uri::PathAndQuery::from_static("/"));
         config.cluster_url = Uri::from_parts(base).map_err(ConfigError::new)?;
-        config.proxy_url = None;
-        config.default_retry = false;
-        let client = kube::Client::try_from(config).map_err(ConfigError::new)?;
+        let client = kubeconfig::client(&config, Route::external()).map_err(ConfigError::new)?;
         Ok(Endpoint { client, url, calls: Semaphore::new(CALLS_MAX) })
     }
 
@@ -68,10 +66,7 @@ impl Endpoint {
         }
     }
 
-    async fn exchange(
-        &self,
-        body: Option<&Value>,
-    ) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> {
+    async fn exchange(&self, body: Option<&Value>) -> Result<Value, BoxError> {
         let _permit = self.calls.acquire().await?;
         let request = Request::builder()
             .method(if body.is_some() { Method::POST } else { Method::GET })

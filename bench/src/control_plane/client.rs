@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use client::kube::client::Body;
-use client::kube::config::{KubeConfigOptions, Kubeconfig};
+use client::kube::config::Kubeconfig;
 use client::kube::{self, Config};
 use client::leader_election::{LEADER_PATH, Leader};
 use futures::future::join_all;
@@ -16,6 +16,7 @@ use http::{Method, Request};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use transport::Route;
 
 pub(super) const JSON: &str = "application/json";
 /// The ServiceAccount of all pods.
@@ -41,8 +42,7 @@ impl Client {
         let servers =
             file.clusters.iter().filter_map(|named| named.cluster.as_ref()?.server.as_ref()?.parse().ok());
         let mut servers: Vec<http::Uri> = servers.collect();
-        let mut config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?;
-        (config.default_retry, config.read_timeout, config.proxy_url) = (false, None, None);
+        let config = kubeconfig::current_context(file)?;
         // All servers are verified against the current context's CA, so other clusters never see its credentials.
         servers.retain(|url| {
             *url != config.cluster_url
@@ -62,7 +62,11 @@ impl Client {
 
     /// Returns a client that uses the same master as this one, but whose idle connections no watch can take.
     pub(super) fn with_own_connections(&self) -> Result<Client> {
-        let pools = self.configs.iter().cloned().map(kube::Client::try_from).collect::<Result<_, _>>()?;
+        let pools = self
+            .configs
+            .iter()
+            .map(|config| kubeconfig::client(config, Route::Cluster))
+            .collect::<Result<_, _>>()?;
         Ok(Client { pools, ..self.clone() })
     }
 

@@ -16,6 +16,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
+use transport::Route;
 
 use crate::error::{StatusError, Verbatim};
 use crate::terminal;
@@ -109,7 +110,7 @@ impl Api {
         request.headers_mut().insert(USER_AGENT, HeaderValue::from_static(AGENT));
         let client = self
             .client
-            .get_or_try_init(|| std::future::ready(Client::try_from(Config::clone(&self.config))))
+            .get_or_try_init(|| std::future::ready(kubeconfig::client(&self.config, Route::external())))
             .await;
         let client =
             client.map_err(|error| anyhow!("failed to load the kubeconfig's credentials: {error}"))?;
@@ -131,7 +132,7 @@ impl Api {
     fn connection_error(&self, error: anyhow::Error) -> anyhow::Error {
         let cause = error.root_cause().to_string();
         let host = self.config.cluster_url.authority().map_or("", |authority| authority.as_str());
-        anyhow!(Verbatim(if cause.contains("Connection refused") {
+        anyhow!(Verbatim(if cause.starts_with("dial tcp") && cause.ends_with("connection refused") {
             format!(
                 "The connection to the server {host} was refused - did you specify the right host or port?"
             )

@@ -103,18 +103,10 @@ impl KubeconfigArgs {
     pub(crate) fn config(&self, mut file: Kubeconfig) -> Result<Config> {
         let name = self.context.clone().or(file.current_context.clone()).filter(|name| !name.is_empty());
         let name = name.context("current-context is not set; select one with `xebec config use-context`")?;
-        let context = file.contexts.iter().find(|context| context.name == name);
-        let context = context.and_then(|named| named.context.clone());
-        let context = context.with_context(|| format!("context {name:?} does not exist"))?;
-        let cluster = file.clusters.iter().find(|cluster| cluster.name == context.cluster);
-        let proxy = cluster.and_then(|named| named.cluster.as_ref()?.proxy_url.as_ref());
-        ensure!(proxy.is_none(), "the kubeconfig sets proxy-url, which is not supported; use kubectl");
+        ensure!(file.contexts.iter().any(|context| context.name == name), "context {name:?} does not exist");
         file.current_context = Some(name);
-        let mut config = Config::try_from(file).map_err(|error| anyhow::anyhow!("{error}"))?;
-        config.proxy_url = None;
+        let mut config = kubeconfig::current_context(file).map_err(|error| anyhow::anyhow!("{error}"))?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
-        // The library would also repeat a write whose outcome is unknown.
-        config.default_retry = false;
         Ok(config)
     }
 }

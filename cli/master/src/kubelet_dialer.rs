@@ -5,20 +5,19 @@ use std::io;
 use std::sync::Arc;
 
 use anyhow::Result;
-use apiserver::{NodeAddress, NodeDialer, NodeStream};
+use apiserver::{NodeAddress, NodeDialer};
 use async_trait::async_trait;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::pki::reloading::Reloading;
 use cluster::pki::x509;
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
+use transport::{Connector, Route, Stream};
 
 /// A TLS dialer for kubelet connections (logs, exec and port-forward).
 pub(crate) struct KubeletDialer {
-    tls: Reloading<TlsConnector>,
+    tls: Reloading<Connector>,
 }
 
 impl KubeletDialer {
@@ -46,7 +45,7 @@ impl KubeletDialer {
                     x509::certificates(&pem[1])?,
                     PrivateKeyDer::from_pem_slice(pem[2].as_bytes())?,
                 )?;
-            Ok(TlsConnector::from(Arc::new(config)))
+            Ok(Connector::new(Route::Cluster).with_tls(Arc::new(config)))
         })?;
         Ok(KubeletDialer { tls })
     }
@@ -54,10 +53,14 @@ impl KubeletDialer {
 
 #[async_trait]
 impl NodeDialer for KubeletDialer {
-    async fn dial(&self, address: &NodeAddress) -> io::Result<Box<dyn NodeStream>> {
-        let name = ServerName::try_from(address.node.clone()).map_err(io::Error::other)?;
-        let tcp = TcpStream::connect((address.host.as_str(), address.port)).await?;
-        tcp.set_nodelay(true)?;
-        Ok(Box::new(self.tls.current().connect(name, tcp).await?))
+    async fn dial(&self, address: &NodeAddress) -> io::Result<Stream> {
+        let NodeAddress { node, host, port } = address;
+        let url = if host.contains(':') {
+            format!("https://[{host}]:{port}")
+        } else {
+            format!("https://{host}:{port}")
+        };
+        let connector = self.tls.current().with_server_name(node);
+        connector.connect(&url.parse().map_err(io::Error::other)?).await.map_err(io::Error::other)
     }
 }

@@ -35,6 +35,7 @@ mod v3rpc;
 mod version;
 
 pub use context::{Limits, Parts};
-pub use server::{EtcdServer, Listen, ListenError, TlsSource};
+pub use server::{EtcdServer, Listen};
 pub use snapshot::{SnapshotBlob, SnapshotFormat, SnapshotSource};
+pub use transport::listener::{BindError as ListenError, TlsSource};
 pub use version::ETCD_VERSION;

@@ -1,8 +1,6 @@
 //! The client listeners. Each port serves HTTP/2 (gRPC) and HTTP/1, with optional TLS. The counterpart is
 //! etcd's `embed/serve.go`.
 
-use std::convert::Infallible;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,19 +8,15 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use http::{Method, Request, Response, Uri};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
 use rustix::process::{Resource, getrlimit};
-use rustls::ServerConfig;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use transport::Body;
+use transport::listener::{
+    self, BindError, Connection, ConnectionLimits, Connections, Listener, Shutdown, TlsSource,
+};
+use transport::server::{Executor, HttpServer, Incoming, ResponseFuture};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::auth::Caller;
@@ -33,9 +27,8 @@ use crate::http as plain_http;
 use crate::metrics::Metrics;
 use crate::router::{self, Call};
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections to the API, if the open file limit allows that many. Further connections are
-/// closed immediately.
+/// Maximum number of connections to the API, if the open file limit allows that many. A further connection
+/// displaces one that is in its TLS handshake, or is closed.
 const CONNECTIONS_MAX: usize = 16_384;
 /// File descriptors that clients cannot take, because the store needs them for its files and its peers.
 const RESERVED_DESCRIPTORS: usize = 384;
@@ -53,9 +46,6 @@ const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between attempts to catch up with the leader after startup.
 const CATCH_UP_RETRY: Duration = Duration::from_millis(100);
 
-/// Returns the TLS configuration for a new connection, so that certificates can be replaced without a restart.
-pub type TlsSource = Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
-
 /// The configuration of one listener.
 #[derive(Clone)]
 pub struct Listen {
@@ -68,16 +58,6 @@ pub struct Listen {
     pub metrics_only: bool,
 }
 
-/// A failure to bind a client address.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to listen on client address {address}")]
-pub struct ListenError {
-    /// The address that could not be bound.
-    pub address: SocketAddr,
-    /// The underlying I/O error.
-    pub source: io::Error,
-}
-
 /// A running etcd API server. Stop it with [`EtcdServer::shutdown`].
 pub struct EtcdServer {
     addresses: Vec<SocketAddr>,
@@ -87,21 +67,21 @@ pub struct EtcdServer {
 
 impl EtcdServer {
     /// Binds the listeners and starts serving.
-    pub async fn start(parts: Parts, listen: Vec<Listen>) -> Result<EtcdServer, ListenError> {
+    pub async fn start(parts: Parts, listen: Vec<Listen>) -> Result<EtcdServer, BindError> {
         let ctx =
             Arc::new(ServerContext::new(parts, Metrics::new(router::UNARY_METHODS, router::STREAM_METHODS)));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let mut addresses = Vec::new();
         let [api_slots, metrics_slots] = connection_limits(getrlimit(Resource::Nofile).current)
-            .map(|slots| Arc::new(Semaphore::new(slots)));
+            .map(|slots| Connections::new(ConnectionLimits::new(slots)));
         for Listen { address, tls, metrics_only } in listen {
-            let failed = |source| ListenError { address, source };
-            let listener = TcpListener::bind(address).await.map_err(failed)?;
-            addresses.push(listener.local_addr().map_err(failed)?);
-            let endpoint = Endpoint { ctx: ctx.clone(), tls, metrics_only };
+            let (socket, address) = listener::bind(address).await?;
+            addresses.push(address);
+            let endpoint = Endpoint { ctx: ctx.clone(), http: http_server(), metrics_only };
             let slots = if metrics_only { &metrics_slots } else { &api_slots };
-            tasks.spawn(accept(endpoint, listener, slots.clone(), stop.clone()));
+            let handler = move |connection| endpoint.clone().serve(connection).boxed();
+            tasks.spawn(Listener::new(tls, slots.clone()).serve(socket, Shutdown::immediate(&stop), handler));
         }
         // Catch up eagerly, so that a member that loses its quorum before the first request can still serve
         // serializable reads.
@@ -137,7 +117,7 @@ impl EtcdServer {
 #[derive(Clone)]
 struct Endpoint {
     ctx: Arc<ServerContext>,
-    tls: Option<TlsSource>,
+    http: HttpServer,
     metrics_only: bool,
 }
 
@@ -150,51 +130,35 @@ fn connection_limits(open_files: Option<u64>) -> [usize; 2] {
     [available - metrics, metrics].map(|slots| slots.min(CONNECTIONS_MAX))
 }
 
-async fn accept(endpoint: Endpoint, listener: TcpListener, slots: Arc<Semaphore>, stop: CancellationToken) {
-    let mut connections = JoinSet::new();
-    let mut is_full = false;
-    loop {
-        while connections.try_join_next().is_some() {}
-        let Some(accepted) = stop.run_until_cancelled(listener.accept()).await else { break };
-        match accepted {
-            Ok((stream, from)) => {
-                let slot = slots.clone().try_acquire_owned();
-                let was_full = std::mem::replace(&mut is_full, slot.is_err());
-                if let Ok(slot) = slot {
-                    connections.spawn(connection(endpoint.clone(), stream, from).map(|()| drop(slot)));
-                } else if !was_full {
-                    tracing::warn!(
-                        %from,
-                        open = connections.len(),
-                        "connection limit reached; closing new client connections (check the open file limit)"
-                    );
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept client connection");
-                // The likely cause is file descriptor exhaustion, so back off instead of spinning.
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
-    }
-    connections.shutdown().await;
+fn http_server() -> HttpServer {
+    // A gRPC client connects when it is created, and may make its first call much later.
+    let mut http = HttpServer { first_request_timeout: None, ..HttpServer::new(Executor::Runtime) };
+    http.options
+        .http2()
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        // gRPC clients ignore the `Date` header.
+        .auto_date_header(false)
+        .keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE);
+    http
 }
 
-/// Performs the TLS handshake, if any, and serves the connection until it closes.
-async fn connection(endpoint: Endpoint, stream: TcpStream, from: SocketAddr) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%from, %error, "failed to set TCP_NODELAY");
-        return;
-    }
-    let Some(tls) = &endpoint.tls else { return serve(&endpoint, stream, None, from).await };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls()).accept(stream)).await {
-        Ok(Ok(stream)) => {
-            let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            let user = certificates.first().and_then(|certificate| common_name(certificate));
-            serve(&endpoint, stream, user, from).await;
+impl Endpoint {
+    /// Serves a connection until it closes.
+    async fn serve(self, Connection { stream, address, certificates, slot }: Connection) {
+        slot.keep();
+        let Endpoint { ctx, http, metrics_only } = self;
+        let user = certificates.first().and_then(|certificate| common_name(certificate));
+        ctx.metrics.connections.inc();
+        let shared = ctx.clone();
+        let handler = move |request| route(&shared, metrics_only, user.clone(), request);
+        if let Err(error) = corked(stream, |stream| http.serve(Box::new(stream), handler)).await {
+            tracing::debug!(%address, %error, "client connection failed");
         }
-        Ok(Err(error)) => tracing::debug!(%from, %error, "TLS handshake failed"),
-        Err(_) => tracing::debug!(%from, "TLS handshake timed out"),
+        ctx.metrics.connections.dec();
     }
 }
 
@@ -205,41 +169,13 @@ fn common_name(certificate: &[u8]) -> Option<Arc<str>> {
     name.as_str().ok().map(Arc::from)
 }
 
-async fn serve<S>(endpoint: &Endpoint, stream: S, certificate_user: Option<Arc<str>>, from: SocketAddr)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let Endpoint { ctx, metrics_only, .. } = endpoint;
-    ctx.metrics.connections.inc();
-    let (shared, metrics_only) = (ctx.clone(), *metrics_only);
-    let service = service_fn(move |request| route(&shared, metrics_only, certificate_user.clone(), request));
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new());
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_send_buf_size(SEND_BUFFER_BYTES)
-        // gRPC clients ignore the `Date` header.
-        .auto_date_header(false)
-        .keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE);
-    let served = corked(stream, |stream| builder.serve_connection(TokioIo::new(stream), service)).await;
-    if let Err(error) = served.unwrap_or_else(|error| Err(error.into())) {
-        tracing::debug!(%from, %error, "client connection failed");
-    }
-    ctx.metrics.connections.dec();
-}
-
-/// Routes a request. The returned future is kept small because it is moved into a new task for every call.
+/// Routes a request.
 fn route(
     ctx: &Arc<ServerContext>,
     metrics_only: bool,
     certificate_user: Option<Arc<str>>,
     request: Request<Incoming>,
-) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + Send + use<> {
+) -> ResponseFuture {
     ctx.metrics.calls.inc();
     let (parts, body) = request.into_parts();
     let caller = Caller { headers: parts.headers, certificate_user };
@@ -258,7 +194,7 @@ fn route(
         (Some(response), Some(caller)) => router::after_catch_up(ctx.clone(), caller, path, response),
         (None, _) => handle_fallback(ctx.clone(), parts.method, parts.uri, call).boxed(),
     };
-    response.map(Ok)
+    response.map(|response| response.map(Body::new)).boxed()
 }
 
 /// Handles requests that match no API method: plain HTTP endpoints and unknown gRPC methods.

@@ -48,9 +48,8 @@ impl Api {
     }
 
     /// Creates a client from a kubeconfig. It does not retry, because each attempt must be in the history.
-    pub(crate) fn with_config(mut config: Config) -> Result<Api> {
-        config.default_retry = false;
-        Ok(Api { client: config.try_into()?, _connection: None })
+    pub(crate) fn with_config(config: Config) -> Result<Api> {
+        Ok(Api { client: kubeconfig::client(&config, transport::Route::Cluster)?, _connection: None })
     }
 
     /// Sends a request and returns the status and body, or `None` if no complete response arrives within

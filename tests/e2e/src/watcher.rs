@@ -8,9 +8,9 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use client::Connection;
 use client::k8s_openapi::api::core::v1::ConfigMap;
 use client::kube::Api;
+use client::kube::api::{ListParams, WatchEvent, WatchParams};
 use futures::StreamExt;
 use http::Method;
-use kube_runtime::{WatchStreamExt, watcher};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -27,6 +27,7 @@ const OBJECTS: usize = 5;
 const CONNECT_WAIT: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum delay between the last write and its delivery to all watchers.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -171,22 +172,42 @@ pub struct Writers {
     stop: CancellationToken,
 }
 
+/// Lists and watches with kube-rs, which shares no code with Xebec's informers. Like any client, it resumes from the
+/// last resourceVersion, and lists again only if that has expired.
 async fn watch(api: Api<ConfigMap>, received: Arc<Mutex<Received>>) {
-    let mut events = watcher(api, watcher::Config::default()).default_backoff().boxed();
-    while let Some(event) = events.next().await {
+    let mut position = None;
+    loop {
+        // Connection errors are expected.
+        if let Some(version) = position {
+            position = watch_from(&api, version, &received).await;
+        } else if let Ok(list) = api.list(&ListParams::default()).await {
+            position = list.metadata.resource_version;
+            received.lock().lists += 1;
+        }
+        tokio::time::sleep(RECONNECT_PAUSE).await;
+    }
+}
+
+/// Records the events of one watch. Returns the resourceVersion to resume from, or `None` if it has expired.
+async fn watch_from(api: &Api<ConfigMap>, mut version: String, received: &Mutex<Received>) -> Option<String> {
+    let Ok(events) = api.watch(&WatchParams::default(), &version).await else { return Some(version) };
+    let mut events = events.boxed();
+    while let Some(Ok(event)) = events.next().await {
         match event {
-            Ok(watcher::Event::InitDone) => received.lock().lists += 1,
-            Ok(watcher::Event::Apply(object)) => {
+            WatchEvent::Added(object) | WatchEvent::Modified(object) => {
+                version = object.metadata.resource_version?;
                 let name = object.metadata.name.unwrap_or_default();
-                let version = object.metadata.resource_version.and_then(|version| version.parse().ok());
                 if name.starts_with(PREFIX) {
-                    received.lock().changes.push((name, version.unwrap_or(0)));
+                    received.lock().changes.push((name, version.parse().unwrap_or(0)));
                 }
             }
-            // Connection errors are expected; the watcher reconnects on its own.
-            Ok(watcher::Event::Init | watcher::Event::InitApply(_) | watcher::Event::Delete(_)) | Err(_) => {}
+            WatchEvent::Deleted(object) => version = object.metadata.resource_version?,
+            WatchEvent::Bookmark(bookmark) => version = bookmark.metadata.resource_version,
+            WatchEvent::Error(status) if status.code == 410 => return None,
+            WatchEvent::Error(_) => break,
         }
     }
+    Some(version)
 }
 
 /// Updates the objects in rotation and records each acknowledged write.

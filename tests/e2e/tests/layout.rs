@@ -39,8 +39,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "apiserver",
         &["store-api", "resources", "apimachinery", "kinds", "auth", "admission", "registry", "cel"],
     ),
-    // Reaches its webhooks through kubeconfig files, like any client.
-    ("identity", &["resources", "auth", "cel", "client"]),
+    ("kubeconfig", &[]),
+    ("identity", &["resources", "auth", "cel", "kubeconfig"]),
     ("client", &["resources"]),
     ("network", &[]),
     ("scheduler", &["client"]),
@@ -48,7 +48,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kubelet", &["client", "network"]),
     ("proxy", &["client", "network"]),
     // Checks and merges manifests with the schemas of the built-in kinds.
-    ("ctl", &["apimachinery", "kinds", "client"]),
+    ("ctl", &["apimachinery", "kinds", "kubeconfig", "client"]),
     // Links neither the API server nor an agent, so that it compiles in parallel with them.
     (
         "cluster",
@@ -94,16 +94,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "apiserver",
         ],
     ),
-    ("drill", &["endpoints", "client", "network", "checker"]),
+    ("drill", &["endpoints", "kubeconfig", "client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
     // Also measures replicas directly, without the gRPC layer.
-    ("bench", &["client", "store-api", "store-env", "store-raft"]),
+    ("bench", &["kubeconfig", "client", "store-api", "store-env", "store-raft"]),
 ];
 
 /// Crates that hold one shared mechanism each, which any other crate may use.
 const FOUNDATIONS: &[&str] = &["component-base", "transport"];
 
-/// Large external dependencies and the only crate that may use each.
+/// Large external dependencies and the only crates that may use each.
 const EXCLUSIVE: &[(&str, &str)] = &[
     ("openraft", "store-raft"),
     ("sled", "store-sled"),
@@ -112,6 +112,7 @@ const EXCLUSIVE: &[(&str, &str)] = &[
     ("nftnl-sys", "proxy"),
     ("containerd-client", "kubelet"),
     ("kube", "client"),
+    ("kube", "kubeconfig"),
     ("rtnetlink", "network"),
 ];
 
@@ -165,11 +166,11 @@ fn crate_dependencies_follow_the_architecture() -> Result<()> {
     for internal in names["xebec"].iter().filter(|name| name.starts_with("store-")) {
         wrong.push(format!("xebec must use the store through the `store` crate, not {internal}"));
     }
-    for (dependency, owner) in EXCLUSIVE {
-        for (crate_name, _) in
-            names.iter().filter(|(name, named)| *name != owner && named.contains(*dependency))
-        {
-            wrong.push(format!("{crate_name} depends on {dependency}, which only {owner} may use"));
+    for (crate_name, named) in &names {
+        for (dependency, owner) in EXCLUSIVE {
+            if named.contains(*dependency) && !EXCLUSIVE.contains(&(dependency, crate_name)) {
+                wrong.push(format!("{crate_name} depends on {dependency}, which belongs to {owner}"));
+            }
         }
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));

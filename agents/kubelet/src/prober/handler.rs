@@ -1,19 +1,13 @@
 //! Handlers for probes and lifecycle hooks: exec, HTTP GET, TCP, gRPC health check and sleep. The upstream
 //! counterparts are `pkg/probe` and `pkg/kubelet/lifecycle`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use client::k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Probe};
 use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, SignatureScheme};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use http_body_util::{BodyExt, Limited};
+use transport::tls::{ClientTls, Trust};
+use transport::{Body, BoxError, Connector, Route};
 
 use crate::cri::Cri;
 use crate::pod::budget::Budget;
@@ -144,7 +138,9 @@ impl Action {
                 tokio::time::sleep(*time).await;
                 Ok(())
             }
-            Action::Tcp { .. } => self.dial().await.map(|_| ()),
+            Action::Tcp { .. } => {
+                transport::connector::dial(&self.address()).await.map(drop).map_err(|error| error.to_string())
+            }
             Action::Http { .. } => self.get_following_redirects(any_status).await,
             Action::Grpc { service, .. } => {
                 health(&self.address(), service).await.map_err(|error| format!("error: {error}"))
@@ -156,15 +152,9 @@ impl Action {
     async fn get_following_redirects(&self, any_status: bool) -> Result<(), String> {
         let mut at = self.clone();
         for _ in 0..REDIRECTS_MAX {
-            let Action::Http { host, path, tls, headers, .. } = &at else { break };
-            let failed = |error: String| format!("Get {:?}: {error}", at.url());
-            let stream = at.dial().await.map_err(failed)?;
-            let response = if *tls {
-                get(connect_tls(stream, host).await.map_err(failed)?, &at.address(), path, headers).await
-            } else {
-                get(stream, &at.address(), path, headers).await
-            };
-            let (status, location) = response.map_err(failed)?;
+            let Action::Http { path, tls, headers, .. } = &at else { break };
+            let response = get(&at.address(), *tls, path, headers).await;
+            let (status, location) = response.map_err(|error| format!("Get {:?}: {error}", at.url()))?;
             match location.and_then(|location| at.redirected(&location)) {
                 Some(next) if (300..400).contains(&status) => at = next,
                 _ if any_status || (200..400).contains(&status) => return Ok(()),
@@ -186,18 +176,6 @@ impl Action {
         let path = to.path_and_query()?.to_string();
         let headers = headers.clone();
         (to.host()? == host).then(|| Action::Http { host: host.clone(), port, path, tls, headers })
-    }
-
-    async fn dial(&self) -> Result<TcpStream, String> {
-        let address = self.address();
-        TcpStream::connect(&address).await.map_err(|error| {
-            let reason = match error.kind() {
-                std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-                std::io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
-                _ => error.to_string(),
-            };
-            format!("dial tcp {address}: connect: {reason}")
-        })
     }
 
     fn address(&self) -> String {
@@ -257,97 +235,32 @@ fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
 }
 
 /// Sends a GET request and returns the status code and the `Location` header.
-async fn get<S>(
-    stream: S,
-    host: &str,
+async fn get(
+    address: &str,
+    is_https: bool,
     path: &str,
     headers: &[(String, String)],
-) -> Result<(u16, Option<String>), String>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake::<_, Empty<Bytes>>(TokioIo::new(stream))
-            .await
-            .map_err(|error| error.to_string())?;
-    let exchange = async move {
-        let mut request = http::Request::get(path).header("Accept", "*/*").header("Connection", "close");
-        if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
-            request = request.header("Host", host);
-        }
-        for (name, value) in headers {
-            request = request.header(name, value);
-        }
-        let request = request.body(Empty::new()).map_err(|error| error.to_string())?;
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let status = response.status().as_u16();
-        let location = response.headers().get(http::header::LOCATION);
-        let location = location.and_then(|value| value.to_str().ok()).map(str::to_owned);
-        // Drain the body so that the server does not see a reset. Exceeding the limit is not an error.
-        let _ = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
-        Ok((status, location))
+) -> Result<(u16, Option<String>), BoxError> {
+    let stream = if is_https {
+        // As upstream, probes check availability, not identity.
+        let tls = ClientTls { trust: Trust::Insecure, identity: None }.http1_config()?;
+        Connector::new(Route::Cluster).with_tls(tls).connect(&format!("https://{address}").parse()?).await?
+    } else {
+        transport::connector::dial(address).await?
     };
-    tokio::pin!(exchange);
-    tokio::select! {
-        result = &mut exchange => result,
-        // The connection may close right after delivering the complete response.
-        _ = connection => exchange.await,
+    let mut request = http::Request::get(path).header("Accept", "*/*").header("Connection", "close");
+    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host")) {
+        request = request.header("Host", address);
     }
-}
-
-async fn connect_tls(
-    stream: TcpStream,
-    host: &str,
-) -> Result<tokio_rustls::client::TlsStream<TcpStream>, String> {
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-        .with_no_client_auth();
-    let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    connector.connect(name, stream).await.map_err(|error| error.to_string())
-}
-
-/// A verifier that accepts any certificate. As upstream, probes check availability, not identity.
-#[derive(Debug)]
-struct AnyCertificate(Arc<rustls::crypto::CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
+    for (name, value) in headers {
+        request = request.header(name, value);
     }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
+    let (head, body) =
+        transport::client::send_over(stream, request.body(Body::default())?).await?.into_parts();
+    let location = head.headers.get(http::header::LOCATION).and_then(|value| value.to_str().ok());
+    // Drain the body so that the server does not see a reset. Exceeding the limit is not an error.
+    let _ = Limited::new(body, BODY_BYTES_MAX).collect().await;
+    Ok((head.status.as_u16(), location.map(str::to_owned)))
 }
 
 /// Calls `grpc.health.v1.Health/Check`. The request is a string and the response an enum, each in field 1,

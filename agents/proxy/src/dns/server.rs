@@ -1,6 +1,5 @@
 //! The DNS server: UDP and TCP listeners and query handling.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -10,10 +9,12 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::{DNSClass, RecordType};
 use parking_lot::RwLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::Stream;
+use transport::listener::{ConnectionLimits, Connections, Listener, Shutdown};
 
 use super::forward::{FORWARDED_MAX, Forwarder, Origin, Transport};
 use super::zone::{Lookup, Zone};
@@ -21,7 +22,7 @@ use super::zone::{Lookup, Zone};
 /// Maximum number of in-flight UDP queries. Excess queries are dropped, and resolvers retry. Twice the
 /// forwarding limit, so that slow upstreams cannot starve queries for cluster names.
 const UDP_QUERIES_MAX: usize = 2 * FORWARDED_MAX;
-/// Maximum number of open TCP connections. A further one displaces the oldest, so that one pod cannot hold all.
+/// Maximum number of open TCP connections. A further one displaces the oldest of the pod that has the most.
 pub(super) const TCP_CONNECTIONS_MAX: usize = 256;
 const TCP_IDLE: Duration = Duration::from_secs(10);
 /// Maximum UDP response size, regardless of the client's EDNS payload size.
@@ -67,7 +68,7 @@ impl Dns {
         let tasks = TaskTracker::new();
         let udp = Arc::new(listeners.udp);
         let udp_loop = self.clone().serve_udp(udp, tasks.clone(), stop.clone());
-        let tcp_loop = self.clone().serve_tcp(listeners.tcp, tasks.clone(), stop.clone());
+        let tcp_loop = self.clone().serve_tcp(listeners.tcp, stop.clone());
         let probe = async {
             stop.run_until_cancelled(self.forwarder.probe_loops()).await;
         };
@@ -103,37 +104,20 @@ impl Dns {
         }
     }
 
-    pub(super) async fn serve_tcp(
-        self: Arc<Dns>,
-        listener: TcpListener,
-        tasks: TaskTracker,
-        stop: CancellationToken,
-    ) {
-        let mut open: VecDeque<CancellationToken> = VecDeque::new();
-        while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
-            let Ok((stream, _)) = accepted else {
-                // Probably out of file descriptors; wait for other connections to close.
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            };
-            open.retain(|closed| !closed.is_cancelled());
-            if open.len() == TCP_CONNECTIONS_MAX
-                && let Some(oldest) = open.pop_front()
-            {
-                oldest.cancel();
-            }
-            let (dns, closed) = (self.clone(), stop.child_token());
-            open.push_back(closed.clone());
-            tasks.spawn(async move {
+    pub(super) async fn serve_tcp(self: Arc<Dns>, socket: TcpListener, stop: CancellationToken) {
+        let listener = Listener::new(None, Connections::new(ConnectionLimits::new(TCP_CONNECTIONS_MAX)));
+        let serving = listener.serve(socket, Shutdown::immediate(&stop), move |connection| {
+            let dns = self.clone();
+            Box::pin(async move {
                 // Client disconnects and timeouts are not worth logging.
-                let _ = closed.run_until_cancelled(dns.serve_connection(stream)).await;
-                closed.cancel();
-            });
-        }
+                let _ = dns.serve_connection(connection.stream, connection.address).await;
+            })
+        });
+        serving.await;
     }
 
-    async fn serve_connection(&self, mut stream: TcpStream) -> io::Result<()> {
-        let origin = Origin { address: stream.peer_addr()?.ip(), transport: Transport::Tcp };
+    async fn serve_connection(&self, mut stream: Stream, from: SocketAddr) -> io::Result<()> {
+        let origin = Origin { address: from.ip(), transport: Transport::Tcp };
         loop {
             let length = tokio::time::timeout(TCP_IDLE, stream.read_u16()).await??;
             let mut question = vec![0; usize::from(length)];

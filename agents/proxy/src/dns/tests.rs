@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::forward::{Forwarder, Origin, Transport, upstreams};
 use super::records::service_records;
@@ -252,7 +251,7 @@ async fn new_tcp_connection_displaces_the_oldest() -> std::io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let address = listener.local_addr()?;
     let dns = Arc::new(Dns::new(zone(), Forwarder::new(Vec::new())));
-    tokio::spawn(dns.serve_tcp(listener, TaskTracker::new(), CancellationToken::new()));
+    tokio::spawn(dns.serve_tcp(listener, CancellationToken::new()));
     let query = async |stream: &mut TcpStream| {
         stream.write_all(&[0, 2, 0, 7]).await?;
         let mut response = vec![0; stream.read_u16().await?.into()];

@@ -7,16 +7,18 @@ use std::time::Duration;
 
 use client::ObjectKey;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
+use transport::Stream;
+use transport::listener::{ConnectionLimits, Connections, Listener, Shutdown};
 
 use super::Balanced;
 
 /// The port of kube-proxy's `/healthz`.
 const PROXY_PORT: u16 = 10256;
-const CONNECTIONS_PER_PORT_MAX: usize = 16;
+/// A further connection displaces the oldest of the address that has the most.
+const CONNECTIONS_PER_PORT_MAX: usize = 64;
 const REQUEST_BYTES_MAX: u64 = 8192;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(1);
@@ -50,7 +52,7 @@ async fn serve(
     balanced: watch::Receiver<Balanced>,
 ) {
     let mut has_failed = false;
-    let listener = loop {
+    let socket = loop {
         match TcpListener::bind((address, port)).await {
             Ok(listener) => break listener,
             Err(error) if !has_failed => {
@@ -61,23 +63,19 @@ async fn serve(
         has_failed = true;
         tokio::time::sleep(RETRY).await;
     };
-    let mut connections = JoinSet::new();
-    loop {
-        if connections.len() >= CONNECTIONS_PER_PORT_MAX {
-            connections.join_next().await;
-        }
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let response = response(&balanced.borrow(), service.as_ref());
-                connections.spawn(tokio::time::timeout(REQUEST_TIMEOUT, respond(stream, response)));
-            }
-            Err(_) => tokio::time::sleep(RETRY).await,
-        }
-    }
+    let listener = Listener::new(None, Connections::new(ConnectionLimits::new(CONNECTIONS_PER_PORT_MAX)));
+    let serving = listener.serve(socket, Shutdown::default(), move |connection| {
+        let response = response(&balanced.borrow(), service.as_ref());
+        Box::pin(async move {
+            // A client that fails or is too slow gets no response.
+            let _ = tokio::time::timeout(REQUEST_TIMEOUT, respond(connection.stream, response)).await;
+        })
+    });
+    serving.await;
 }
 
 /// Reads the head of any request and sends `response`.
-async fn respond(mut stream: TcpStream, response: String) -> std::io::Result<()> {
+async fn respond(mut stream: Stream, response: String) -> std::io::Result<()> {
     let mut lines = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX)).lines();
     while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
     stream.write_all(response.as_bytes()).await

@@ -26,8 +26,8 @@ pub struct FrontProxy {
 }
 
 impl FrontProxy {
-    pub(super) fn client_certificate(&self) -> (Vec<u8>, Vec<u8>) {
-        (self.certificate.clone().into_bytes(), self.key.clone().into_bytes())
+    pub(super) fn client_certificate(&self) -> (String, String) {
+        (self.certificate.clone(), self.key.clone())
     }
 }
 

@@ -16,12 +16,13 @@ use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
+use transport::tls::{ClientTls, Trust};
 
 use crate::node_proxy;
 use crate::request::call::ApiCall;
 use crate::response::{AUDIT_ID, HandlerResult};
 use crate::tasks::Tasks;
-use crate::webhook_client::{ServiceReference, TlsOptions, WebhookClient, WebhookConfig, WebhookTarget};
+use crate::webhook_client::{ServiceReference, WebhookClient, WebhookConfig, WebhookTarget};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Characters of an extra's key that are escaped in a header name.
@@ -33,7 +34,7 @@ pub(crate) struct Remote {
     /// The spec of the APIService.
     pub(super) spec: Value,
     pub(super) service: ServiceReference,
-    tls: TlsOptions,
+    tls: ClientTls,
     /// `None` while the server is unavailable.
     pub(super) documents: Mutex<Option<Arc<Documents>>>,
     /// The number of times that the server became unavailable, by reason.
@@ -46,15 +47,13 @@ impl Remote {
     pub(super) fn new(
         version: GroupVersion,
         spec: &Value,
-        client_certificate: Option<(Vec<u8>, Vec<u8>)>,
+        identity: Option<(String, String)>,
         removed: CancellationToken,
     ) -> Remote {
-        let insecure_skip_verify = spec["insecureSkipTLSVerify"] == true;
-        let tls = TlsOptions {
-            insecure_skip_verify,
-            client_certificate,
-            ..WebhookConfig::from_client_config(spec).tls
-        };
+        let mut tls = ClientTls { identity, ..WebhookConfig::from_client_config(spec).tls };
+        if spec["insecureSkipTLSVerify"] == true {
+            tls.trust = Trust::Insecure;
+        }
         let service = ServiceReference::from_value(&spec["service"]);
         Remote {
             version,

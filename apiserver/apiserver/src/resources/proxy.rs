@@ -12,14 +12,15 @@ use axum::body::Body;
 use http::header::{LOCATION, UPGRADE};
 use http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
+use transport::tls::{ClientTls, Trust};
+use transport::{BoxError, Connector, Stream};
 
-use crate::egress::{Destination, Egress};
+use crate::egress::{Destination, Egress, is_routable};
 use crate::handlers::admit;
 use crate::handlers::scope::ResourceRequest;
-use crate::node_proxy::{self, NodeStream, raw_query};
+use crate::node_proxy::{self, raw_query};
 use crate::request::info::RequestInfo;
 use crate::response::HandlerResult;
-use crate::webhook_client::dial::{Connector, TlsOptions, is_routable};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -208,15 +209,15 @@ async fn dial(
     address: SocketAddr,
     node: Option<&str>,
     tls: bool,
-) -> Result<Box<dyn NodeStream>, axum::BoxError> {
+) -> Result<Stream, BoxError> {
     let destination = Destination { address: address.to_string(), node: node.map(str::to_owned) };
     if !tls {
         return Ok(egress.dial(&destination).await?);
     }
     // As upstream, the proxy has no CA with which to verify Pod certificates.
-    let options = TlsOptions { insecure_skip_verify: true, ..TlsOptions::default() };
-    let connector = Connector::new(egress.clone(), &options, &address.ip().to_string())?;
-    Ok(Box::new(connector.connect(&destination).await?))
+    let tls = ClientTls { trust: Trust::Insecure, identity: None }.http1_config()?;
+    let url = format!("https://{}", destination.to_authority()).parse()?;
+    Ok(Connector::new(egress.route()).with_tls(tls).connect(&url).await?)
 }
 
 #[cfg(test)]

@@ -9,8 +9,7 @@ use apimachinery::selector::LabelSelector;
 use registry::{ListOptions, ReadAt, Registry};
 use serde_json::{Map, Value};
 
-use super::dial::is_routable;
-use crate::egress::Destination;
+use crate::egress::{Destination, is_routable};
 
 /// A port of a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]

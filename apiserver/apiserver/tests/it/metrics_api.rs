@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use apiserver::{NodeAddress, NodeDialer, NodeStream};
+use apiserver::{NodeAddress, NodeDialer};
 use async_trait::async_trait;
 use axum::body::Body;
 use http::{Request, Response};
@@ -22,7 +22,7 @@ struct Kubelets {
 
 #[async_trait]
 impl NodeDialer for Kubelets {
-    async fn dial(&self, address: &NodeAddress) -> io::Result<Box<dyn NodeStream>> {
+    async fn dial(&self, address: &NodeAddress) -> io::Result<transport::Stream> {
         self.scrapes.fetch_add(1, Ordering::SeqCst);
         if address.node == "n2" {
             return Err(io::Error::from(io::ErrorKind::ConnectionRefused));

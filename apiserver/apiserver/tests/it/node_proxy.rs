@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use apiserver::{NodeAddress, NodeDialer, NodeStream};
+use apiserver::{NodeAddress, NodeDialer};
 use async_trait::async_trait;
 use axum::body::Body;
 use bytes::Bytes;
@@ -27,7 +27,7 @@ pub(crate) struct Echo;
 
 #[async_trait]
 impl NodeDialer for Echo {
-    async fn dial(&self, address: &NodeAddress) -> io::Result<Box<dyn NodeStream>> {
+    async fn dial(&self, address: &NodeAddress) -> io::Result<transport::Stream> {
         assert_eq!((address.node.as_str(), address.host.as_str(), address.port), ("n1", "192.0.2.1", 10250));
         let (ours, theirs) = tokio::io::duplex(1024);
         tokio::spawn(async move {
@@ -99,7 +99,7 @@ struct Stalled(AtomicUsize);
 
 #[async_trait]
 impl NodeDialer for Stalled {
-    async fn dial(&self, _: &NodeAddress) -> io::Result<Box<dyn NodeStream>> {
+    async fn dial(&self, _: &NodeAddress) -> io::Result<transport::Stream> {
         self.0.fetch_add(1, Ordering::Relaxed);
         std::future::pending().await
     }

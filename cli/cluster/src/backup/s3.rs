@@ -9,17 +9,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, TryStreamExt};
 use http_body_util::BodyExt;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::{Client, connect};
-use hyper_util::rt::TokioExecutor;
 use object_store::aws::AmazonS3Builder;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
-    HttpService,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::path::Path;
 use object_store::{ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 use tokio::time::timeout;
+use transport::{Body, Client, Connector, Route};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed for sending a request, and for each piece of the response.
@@ -27,25 +24,14 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// The size of the parts of an upload. Some servers require all but the last to be equal.
 const PART_BYTES: usize = 8 << 20;
 
-/// Returns a client for `bucket`, configured by the `AWS_*` environment variables.
+/// Returns a client for `bucket`, configured by the `AWS_*` and proxy environment variables.
 pub(super) fn client(bucket: &str) -> Result<Arc<dyn ObjectStore>> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let tls =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-    let mut tcp = connect::HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    let connector =
-        HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().wrap_connector(tcp);
+    let connector = Connector::new(Route::external()).with_timeout(CONNECT_TIMEOUT);
     let builder = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)
         .with_disable_bulk_delete(true)
         .with_retry(RetryConfig { max_retries: 3, ..RetryConfig::default() })
-        .with_http_connector(Transport(Client::builder(TokioExecutor::new()).build(connector)));
+        .with_http_connector(Transport(Client::new(connector, &Client::options())));
     Ok(Arc::new(builder.build().map_err(explain)?))
 }
 
@@ -100,7 +86,7 @@ async fn next_part(
 }
 
 #[derive(Clone, Debug)]
-struct Transport(Client<HttpsConnector<connect::HttpConnector>, HttpRequestBody>);
+struct Transport(Client);
 
 impl HttpConnector for Transport {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -112,10 +98,14 @@ impl HttpConnector for Transport {
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let timed_out = |error| HttpError::new(HttpErrorKind::Timeout, error);
-        let response = timeout(PROGRESS_TIMEOUT, self.0.request(request)).await.map_err(timed_out)?;
+        let response =
+            timeout(PROGRESS_TIMEOUT, self.0.request(request.map(Body::new))).await.map_err(timed_out)?;
         let response = response.map_err(|error| {
-            let kind = if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
-            HttpError::new(kind, io::Error::other(format!("{:#}", anyhow!(error))))
+            let kind = match error {
+                transport::Error::Http(_) => HttpErrorKind::Interrupted,
+                _ => HttpErrorKind::Connect,
+            };
+            HttpError::new(kind, error)
         })?;
         let ((head, mut body), mut bytes) = (response.into_parts(), Vec::new());
         while let Some(frame) = timeout(PROGRESS_TIMEOUT, body.frame()).await.map_err(timed_out)? {

@@ -6,20 +6,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use client::tls::{ClientTls, Trust};
-use http::header::{AUTHORIZATION, HOST};
+use http::header::AUTHORIZATION;
 use http::{Method, Request, Response, Uri};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustls::pki_types::ServerName;
+use http_body_util::{BodyExt, Limited};
 use serde_json::{Value, json};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
-use tokio_rustls::TlsConnector;
+use transport::client::Incoming;
+use transport::{Body, Client, Connector, Route};
 
 use crate::files;
 
@@ -57,12 +50,10 @@ pub fn number(value: &Value) -> Option<u64> {
 
 /// An HTTP/2 connection to one member's JSON gateway.
 pub struct GatewayClient {
-    server: Uri,
-    requests: http2::SendRequest<Full<Bytes>>,
+    /// `scheme://host:port`
+    server: String,
+    http: Client,
     token: Option<String>,
-    /// The task that drives the connection; it is aborted on drop. Connection errors surface in the pending
-    /// request.
-    _connection: JoinSet<()>,
 }
 
 impl GatewayClient {
@@ -82,16 +73,17 @@ impl GatewayClient {
     async fn connect_to(credentials: &Credentials, server: &str) -> Result<GatewayClient> {
         let text = if server.contains("://") { server.to_owned() } else { format!("http://{server}") };
         let server: Uri = text.parse()?;
-        let host = server.host().context("the URL has no host")?.trim_matches(['[', ']']).to_owned();
-        let stream = TcpStream::connect((host.as_str(), server.port_u16().unwrap_or(2379))).await?;
-        let (requests, connection) = if server.scheme_str() == Some("https") {
-            let config = credentials.tls()?.config()?;
-            let name = ServerName::try_from(host)?;
-            handshake(TlsConnector::from(config).connect(name, stream).await?).await?
-        } else {
-            handshake(stream).await?
-        };
-        let mut client = GatewayClient { server, requests, token: None, _connection: connection };
+        let (scheme, host) =
+            (server.scheme_str().unwrap_or("http"), server.host().context("the URL has no host")?);
+        let mut connector = Connector::new(Route::Cluster);
+        if scheme == "https" {
+            connector = connector.with_tls(credentials.tls()?.config()?);
+        }
+        let server = format!("{scheme}://{host}:{}", server.port_u16().unwrap_or(2379));
+        let http = Client::new(connector, Client::options().http2_only(true));
+        // Any response shows that the member is reachable.
+        http.request(Request::get(format!("{server}/version")).body(Body::default())?).await?;
+        let mut client = GatewayClient { server, http, token: None };
         if let Some((name, password)) = credentials.user.as_deref().and_then(|user| user.split_once(':')) {
             let response =
                 client.call("/v3/auth/authenticate", &json!({"name": name, "password": password})).await?;
@@ -145,25 +137,12 @@ impl GatewayClient {
 
     /// Sends a request and returns the response with its body unread.
     async fn send(&mut self, path: &str, request: &Value) -> Result<Response<Incoming>> {
-        let authority = self.server.authority().context("the URL has no host")?.as_str();
-        let uri = format!("{}://{authority}{path}", self.server.scheme_str().unwrap_or("http"));
-        let mut builder = Request::builder().method(Method::POST).uri(uri).header(HOST, authority);
+        let mut builder = Request::builder().method(Method::POST).uri(format!("{}{path}", self.server));
         if let Some(token) = &self.token {
             builder = builder.header(AUTHORIZATION, token);
         }
-        Ok(self.requests.send_request(builder.body(Full::from(serde_json::to_vec(request)?))?).await?)
+        Ok(self.http.request(builder.body(Body::full(serde_json::to_vec(request)?))?).await?)
     }
-}
-
-/// Performs the HTTP/2 handshake and spawns the connection task.
-async fn handshake<S>(stream: S) -> Result<(http2::SendRequest<Full<Bytes>>, JoinSet<()>)>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let (requests, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-    let mut tasks = JoinSet::new();
-    tasks.spawn(async move { connection.await.unwrap_or_default() });
-    Ok((requests, tasks))
 }
 
 impl Credentials {

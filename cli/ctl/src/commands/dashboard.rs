@@ -10,23 +10,18 @@
 mod data;
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
-use bytes::Bytes;
 use clap::Args;
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::channel::{mpsc, oneshot};
 use http::{Method, Request, Response, StatusCode, header};
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 use tokio::net::TcpListener;
+use transport::Body;
+use transport::listener::{ConnectionLimits, Connections, Listener, Shutdown};
+use transport::server::{HttpServer, Incoming};
 
 use self::data::Cluster;
 use crate::kubeconfig::KubeconfigArgs;
@@ -37,7 +32,6 @@ const STYLE: &str = include_str!("dashboard/page.css");
 const SCRIPT: &str = include_str!("dashboard/page.js");
 const TOKEN_HEADER: &str = "x-xebec-token";
 const CONNECTIONS_MAX: usize = 64;
-const HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serve a live view of the masters, the workers and all changes on localhost.
 #[derive(Args, Clone, Debug)]
@@ -61,33 +55,43 @@ fn random_token() -> String {
 impl Dashboard {
     pub(super) async fn run(&self) -> Result<()> {
         let cluster = Cluster::new(masters::discover(&self.kubeconfig).await?);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, self.port)).await;
-        let listener = listener
+        let socket = TcpListener::bind((Ipv4Addr::LOCALHOST, self.port)).await;
+        let socket = socket
             .with_context(|| format!("failed to listen on port {}; choose another with --port", self.port))?;
         let server = Server { cluster, token: random_token() };
         // A browser does not send the fragment to any server.
-        terminal::line(format_args!("http://{}/#{}", listener.local_addr()?, server.token))?;
+        terminal::line(format_args!("http://{}/#{}", socket.local_addr()?, server.token))?;
         terminal::notice(
             None,
             "Open this URL in a browser. It carries your access to the cluster; Ctrl-C ends it.",
         );
-        let mut connections = FuturesUnordered::new();
-        loop {
+        let listener = Listener::new(None, Connections::new(ConnectionLimits::new(CONNECTIONS_MAX)));
+        // The connections have tasks of their own, but `Cluster` stays on this one. Each has one request at a time.
+        let (sender, requests) = mpsc::unbounded::<(Request<Incoming>, oneshot::Sender<Response<Body>>)>();
+        let serving = listener.serve(socket, Shutdown::default(), move |connection| {
+            let sender = sender.clone();
+            HttpServer::http1().serve(connection.stream, move |request| {
+                let (reply, response) = oneshot::channel();
+                // The receiver lives as long as the listener.
+                let _ = sender.unbounded_send((request, reply));
+                Box::pin(async move { response.await.unwrap_or_default() })
+            })
+        });
+        let server = &server;
+        let responding = requests.for_each_concurrent(CONNECTIONS_MAX, |(request, mut reply)| async move {
             tokio::select! {
-                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                    let service = service_fn(|request| server.respond(request));
-                    let mut builder = http1::Builder::new();
-                    builder.timer(TokioTimer::new()).header_read_timeout(HEADERS_TIMEOUT);
-                    connections.push(builder.serve_connection(TokioIo::new(accepted?.0), service));
-                }
-                Some(_) = connections.next() => {}
+                biased;
+                () = reply.cancellation() => {}
+                response = server.respond(request) => drop(reply.send(response)),
             }
-        }
+        });
+        tokio::join!(serving, responding);
+        Ok(())
     }
 }
 
 impl Server {
-    async fn respond(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
         let nonce = random_token();
         let (status, media_type, body) = match self.rejection(&request) {
             Some((status, reason)) => (status, "text/plain", reason.to_owned()),
@@ -119,7 +123,7 @@ impl Server {
             .header(header::CACHE_CONTROL, "no-store")
             .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
             .header("cross-origin-resource-policy", "same-origin");
-        Ok(response.body(body.into()).expect("invariant: the headers are ASCII"))
+        response.body(Body::full(body)).expect("invariant: the headers are ASCII")
     }
 
     fn rejection(&self, request: &Request<Incoming>) -> Option<(StatusCode, &'static str)> {

@@ -5,11 +5,10 @@ use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, bail};
 use client::kube::Client;
-use client::kube::client::Body;
 use client::metrics::{self, Gauge, Metric};
 use client::{HeldLease, Informers, quarantine};
 use cluster::components::{CloudProvider, Component};
@@ -23,17 +22,17 @@ use controllers::certificates::CertificateController;
 use controllers::cloud::builtin::Builtin;
 use controllers::cloud::provider::Provider;
 use controllers::kubernetes_service::KubernetesServiceController;
+use http::header::HOST;
 use http::uri::{Authority, Scheme};
-use http::{Request, Uri};
+use http::{HeaderValue, Request, Uri};
 use http_body_util::BodyExt;
-use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustix::process::{
     Resource, Rlimit, Signal, set_parent_process_death_signal, setpriority_process, setrlimit,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tower::BoxError;
+use transport::{Body, Connector, Route, Stream};
 
 use super::protocol::{self, Heartbeat, Settings, View};
 use crate::csr_signer::CsrSigner;
@@ -84,19 +83,38 @@ fn confine(memory_limit: u64) -> Result<()> {
     Ok(())
 }
 
+/// The authority of all requests, so that they share the one connection. The `Host` header tells them apart.
+const MASTER: &str = "master";
+
+/// Creates a client whose only connection is `socket`. Once that has closed, every request fails.
+fn connect(socket: UnixStream) -> io::Result<transport::Client> {
+    let socket = Mutex::new(Some(Box::new(tokio::net::UnixStream::from_std(socket)?) as Stream));
+    let route = Route::Tunnel(Arc::new(move |_: &Uri| {
+        let socket = socket.lock().ok().and_then(|mut socket| socket.take());
+        Box::pin(std::future::ready(socket.ok_or_else(|| io::Error::other("the connection has closed"))))
+    }));
+    let mut options = transport::Client::options();
+    options
+        .http2_only(true)
+        .pool_idle_timeout(None)
+        .http2_initial_stream_window_size(protocol::STREAM_WINDOW)
+        .http2_initial_connection_window_size(protocol::CONNECTION_WINDOW)
+        .http2_max_header_list_size(protocol::HEADER_BYTES_MAX);
+    Ok(transport::Client::new(Connector::new(route), &options))
+}
+
+/// Posts `body` to one of the master's endpoints in [`protocol`], and returns the body of the response.
+async fn post(master: &transport::Client, host: &'static str, body: Vec<u8>) -> Result<Vec<u8>> {
+    let request = Request::post(format!("http://{MASTER}/")).header(HOST, host).body(Body::full(body))?;
+    let (head, body) = master.request(request).await?.into_parts();
+    let body = body.collect().await?.to_bytes();
+    anyhow::ensure!(head.status.is_success(), "{host}: {}", String::from_utf8_lossy(&body));
+    Ok(body.into())
+}
+
 async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
-    let (master, connection) = Builder::new(TokioExecutor::new())
-        .initial_stream_window_size(protocol::STREAM_WINDOW)
-        .initial_connection_window_size(protocol::CONNECTION_WINDOW)
-        .max_header_list_size(protocol::HEADER_BYTES_MAX)
-        .handshake(TokioIo::new(tokio::net::UnixStream::from_std(socket)?))
-        .await?;
+    let master = connect(socket)?;
     let mut tasks = JoinSet::new();
-    tasks.spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::warn!(%error, "connection to the master failed");
-        }
-    });
     let (lease_sender, lease) = watch::channel(None);
     let (names_sender, names) = watch::channel(Vec::new());
     let (ready_sender, ready) = watch::channel(Default::default());
@@ -166,17 +184,14 @@ fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 /// Sends heartbeats and passes each response to `apply`. It shares the controllers' thread, so the heartbeats
 /// stop when one of them spins or blocks.
 async fn send_heartbeats(
-    mut master: SendRequest<Body>,
+    master: transport::Client,
     informers: &Health,
     apply: impl Fn(View),
 ) -> Result<Infallible> {
     let mut seen = View::default();
     loop {
         let body = serde_json::to_vec(&Heartbeat { seen, informer_failure: first_failure(informers) })?;
-        let request = Request::post(format!("http://{}/", protocol::SUPERVISOR)).body(Body::from(body))?;
-        seen = serde_json::from_slice(
-            &master.send_request(request).await?.into_body().collect().await?.to_bytes(),
-        )?;
+        seen = serde_json::from_slice(&post(&master, protocol::SUPERVISOR, body).await?)?;
         apply(seen.clone());
     }
 }
@@ -191,27 +206,24 @@ fn first_failure(informers: &Health) -> Option<String> {
 }
 
 /// Sends this process's metrics to the master whenever `scrapes` changes.
-async fn report_metrics(
-    mut master: SendRequest<Body>,
-    mut scrapes: watch::Receiver<u64>,
-) -> Result<Infallible> {
+async fn report_metrics(master: transport::Client, mut scrapes: watch::Receiver<u64>) -> Result<Infallible> {
     loop {
         scrapes.changed().await?;
-        let report = Body::from(metrics::encode().into_bytes());
-        master.send_request(Request::post(format!("http://{}/", protocol::METRICS)).body(report)?).await?;
+        post(&master, protocol::METRICS, metrics::encode().into_bytes()).await?;
     }
 }
 
 /// Creates an API client with the identity of `component`.
-fn api_client(master: &SendRequest<Body>, component: &'static str, fence: Option<u64>) -> Client {
+fn api_client(master: &transport::Client, component: &'static str, fence: Option<u64>) -> Client {
     let master = master.clone();
-    let service = tower::service_fn(move |mut request: Request<Body>| {
-        let mut master = master.clone();
+    let service = tower::service_fn(move |mut request: Request<client::kube::client::Body>| {
+        let master = master.clone();
         async move {
             let mut uri = request.uri().clone().into_parts();
-            (uri.scheme, uri.authority) = (Some(Scheme::HTTP), Some(Authority::from_static(component)));
+            (uri.scheme, uri.authority) = (Some(Scheme::HTTP), Some(Authority::from_static(MASTER)));
             *request.uri_mut() = Uri::from_parts(uri)?;
-            Ok::<_, BoxError>(master.send_request(request).await?)
+            request.headers_mut().insert(HOST, HeaderValue::from_static(component));
+            Ok::<_, BoxError>(master.request(request.map(Body::new)).await?)
         }
     });
     client::in_process::client(service, fence)

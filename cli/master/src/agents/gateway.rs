@@ -9,16 +9,15 @@ use apiserver::{ApiServer, InProcess};
 use auth::UserInfo;
 use bytes::Bytes;
 use component_base::Task;
-use http::{Request, Response};
-use http_body_util::{BodyExt, Either, Full, Limited};
-use hyper::body::Incoming;
-use hyper::server::conn::http2::Builder;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use http::header::HOST;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tower::{BoxError, ServiceExt};
+use transport::Body;
+use transport::server::{Executor, HttpServer, Incoming};
 
 use super::protocol::{self, Heartbeat, View};
 
@@ -67,25 +66,12 @@ impl Gateway {
         self: Arc<Self>,
         socket: UnixStream,
         runtime: &Handle,
-    ) -> io::Result<AbortOnDropHandle<hyper::Result<()>>> {
+    ) -> io::Result<AbortOnDropHandle<()>> {
         let _guard = runtime.enter();
         socket.set_nonblocking(true)?;
-        let service = service_fn(move |request: Request<Incoming>| {
-            let gateway = self.clone();
-            async move {
-                let api = match request.uri().host() {
-                    Some(protocol::SCHEDULER) => gateway.scheduler.clone(),
-                    Some(protocol::CONTROLLER_MANAGER) => gateway.controller_manager.clone(),
-                    Some(protocol::METRICS) => {
-                        gateway.metrics.send_replace(String::from_utf8(read(request).await?.into())?);
-                        return Ok(Response::new(Either::Right(Full::default())));
-                    }
-                    _ => return Ok(Response::new(Either::Right(gateway.heartbeat(request).await?))),
-                };
-                Ok::<_, BoxError>(api.oneshot(request).await?.map(Either::Left))
-            }
-        });
-        let connection = Builder::new(TokioExecutor::new())
+        let mut http = HttpServer { first_request_timeout: None, ..HttpServer::new(Executor::Runtime) };
+        http.options
+            .http2()
             .initial_stream_window_size(protocol::STREAM_WINDOW)
             .initial_connection_window_size(protocol::CONNECTION_WINDOW)
             .max_header_list_size(protocol::HEADER_BYTES_MAX)
@@ -93,12 +79,34 @@ impl Gateway {
             .max_concurrent_streams(None)
             .max_pending_accept_reset_streams(usize::from(u16::MAX))
             .max_local_error_reset_streams(None)
-            .auto_date_header(false)
-            .serve_connection(TokioIo::new(tokio::net::UnixStream::from_std(socket)?), service);
+            .auto_date_header(false);
+        let connection = http.serve(Box::new(tokio::net::UnixStream::from_std(socket)?), move |request| {
+            let gateway = self.clone();
+            Box::pin(async move {
+                gateway.respond(request).await.unwrap_or_else(|error| {
+                    let mut response = Response::new(Body::full(error.to_string()));
+                    *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+                    response
+                })
+            })
+        });
         Ok(AbortOnDropHandle::new(runtime.spawn(connection)))
     }
 
-    async fn heartbeat(&self, request: Request<Incoming>) -> Result<Full<Bytes>, BoxError> {
+    async fn respond(&self, request: Request<Incoming>) -> Result<Response<Body>, BoxError> {
+        let api = match request.headers().get(HOST).and_then(|host| host.to_str().ok()) {
+            Some(protocol::SCHEDULER) => self.scheduler.clone(),
+            Some(protocol::CONTROLLER_MANAGER) => self.controller_manager.clone(),
+            Some(protocol::METRICS) => {
+                self.metrics.send_replace(String::from_utf8(read(request).await?.into())?);
+                return Ok(Response::default());
+            }
+            _ => return Ok(Response::new(self.heartbeat(request).await?)),
+        };
+        Ok(api.oneshot(request).await?.map(Body::new))
+    }
+
+    async fn heartbeat(&self, request: Request<Incoming>) -> Result<Body, BoxError> {
         self.has_heartbeat.store(true, Ordering::Relaxed);
         let Heartbeat { seen, informer_failure } = serde_json::from_slice(&read(request).await?)?;
         match informer_failure {
@@ -109,7 +117,7 @@ impl Gateway {
         let changed = async { view.wait_for(|view| *view != seen).await.map(drop) };
         tokio::time::timeout(protocol::HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(()))?;
         let current = serde_json::to_vec(&*self.view.borrow())?;
-        Ok(Full::from(current))
+        Ok(Body::full(current))
     }
 }
 

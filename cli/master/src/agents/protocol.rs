@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 
 /// The environment variable that holds the [`Settings`] as JSON.
 pub(super) const SETTINGS_VARIABLE: &str = "XEBEC_CONTROLLER_SETTINGS";
-/// The authority of API requests by the scheduler.
+/// The `Host` of API requests by the scheduler.
 pub(super) const SCHEDULER: &str = "scheduler";
-/// The authority of API requests by the controllers and the informers.
+/// The `Host` of API requests by the controllers and the informers.
 pub(super) const CONTROLLER_MANAGER: &str = "controller-manager";
-/// The authority of heartbeats. The body is a [`Heartbeat`]. The master responds with the current [`View`] as
+/// The `Host` of heartbeats. The body is a [`Heartbeat`]. The master responds with the current [`View`] as
 /// soon as it differs from the one seen, or after [`HEARTBEAT_INTERVAL`].
 pub(super) const SUPERVISOR: &str = "supervisor";
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// The authority to which the process sends its metrics whenever [`View::scrapes`] changes.
+/// The `Host` to which the process sends its metrics whenever [`View::scrapes`] changes.
 pub(super) const METRICS: &str = "metrics";
 
 /// The HTTP/2 flow control window of a stream.

@@ -74,7 +74,7 @@ struct Controllers {
 struct Instance {
     ca_bundle: String,
     journal: File,
-    _connection: AbortOnDropHandle<hyper::Result<()>>,
+    _connection: AbortOnDropHandle<()>,
 }
 
 impl Controllers {

@@ -2,6 +2,7 @@
 //! and the protocols of clients other than kubectl.
 
 pub(crate) mod backend;
+mod http_proxy;
 mod identity;
 
 use std::io::{BufRead, BufReader};
@@ -37,6 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         run: every_master_proxies_an_api_service,
     },
     Scenario { name: "extensions::identity_providers", run: identity::providers_decide_and_are_reloaded },
+    Scenario { name: "extensions::http_proxy", run: http_proxy::only_outside_addresses_are_proxied },
     Scenario { name: "extensions::client_protocols", run: client_protocols },
 ];
 

@@ -11,11 +11,10 @@ use h2::{Ping, PingPong};
 use http::{HeaderValue, Request, Uri, header};
 use store_api::MemberId;
 use store_env::PeerCallError;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::AbortHandle;
-use tokio_rustls::TlsConnector;
 use tonic::Status;
+use transport::Stream;
 
 use crate::transport::grpc::message::{Call, PATH, Reply, framed, received};
 use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth, host_name, peer_name, server_name};
@@ -33,11 +32,6 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Maximum HTTP/2 frame size. Large enough to send a whole batch of entries in one system call.
 pub(crate) const FRAME_BYTES: u32 = 1 << 20;
-
-/// A TCP stream, with or without TLS.
-pub(crate) trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for S {}
 
 /// An open connection, closed on drop.
 ///
@@ -73,14 +67,13 @@ impl Connection {
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
         let secure = async {
             let (tls, name) = match auth {
-                PeerAuth::Plain => return Ok(Box::new(stream) as Box<dyn PeerStream>),
+                PeerAuth::Plain => return Ok(Box::new(stream) as Stream),
                 PeerAuth::Member(tls) if to != ANONYMOUS => (tls, server_name(to)),
                 PeerAuth::Member(tls) | PeerAuth::Ca(tls) => (tls, host_name(address)?),
             };
-            let secured = TlsConnector::from(tls.configs().client.clone()).connect(name, stream).await;
-            secured
-                .map(|stream| Box::new(stream) as Box<dyn PeerStream>)
-                .map_err(|error| format!("{address}: TLS handshake failed: {}", tls_failure(&error)))
+            let secured =
+                transport::tls::handshake(tls.configs().client.clone(), name, Box::new(stream)).await;
+            secured.map_err(|error| format!("{address}: TLS handshake failed: {}", tls_failure(&error)))
         };
         let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, secure)
             .await

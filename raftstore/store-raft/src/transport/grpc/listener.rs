@@ -1,14 +1,14 @@
 //! The peer listener: accepts connections from other members and dispatches their calls.
 
-use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::{Either, select};
 use h2::RecvStream;
 use h2::server::{Builder, SendResponse};
@@ -17,12 +17,13 @@ use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use store_api::MemberId;
 use store_env::{PeerCallError, PeerMethod};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
-use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use transport::listener::{
+    self, BindError, Connection, ConnectionLimits, Connections, Listener, Shutdown, TlsSource,
+};
+use transport::{BoxError, Stream};
 
 use crate::transport::grpc::client::TonicNet;
 use crate::transport::grpc::connection::{
@@ -44,7 +45,7 @@ const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct PeerListener {
     address: SocketAddr,
-    stop: Mutex<Option<oneshot::Sender<()>>>,
+    stop: CancellationToken,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -62,20 +63,31 @@ impl TonicNet {
     /// Starts the peer listener on `address`. Calls are rejected until a replica is serving them.
     pub async fn listen(&self, address: SocketAddr) -> Result<PeerListener, ListenError> {
         self.inner.listen_ip.get_or_init(|| address.ip());
-        PeerListener::bind(self.clone(), address).await
+        let bound = listener::bind(address).await;
+        let (socket, address) =
+            bound.map_err(|BindError { address, source }| ListenError { address, source })?;
+        let tls = match self.inner.auth.clone() {
+            PeerAuth::Plain => None,
+            PeerAuth::Member(tls) | PeerAuth::Ca(tls) => {
+                Some(Arc::new(move || tls.configs().server.clone()) as TlsSource)
+            }
+        };
+        let connections = Connections::new(ConnectionLimits::new(CONNECTIONS_MAX));
+        let listener = Listener { tls, connections, handshake_timeout: HANDSHAKE_TIMEOUT };
+        let (net, stop) = (self.clone(), CancellationToken::new());
+        let handler = move |connection| serve(net.clone(), connection).boxed();
+        let task = tokio::spawn(listener.serve(socket, Shutdown::immediate(&stop), handler));
+        Ok(PeerListener { address, stop, task: Mutex::new(Some(task)) })
+    }
+}
+
+impl Drop for PeerListener {
+    fn drop(&mut self) {
+        self.stop.cancel();
     }
 }
 
 impl PeerListener {
-    async fn bind(net: TonicNet, address: SocketAddr) -> Result<PeerListener, ListenError> {
-        let failed = |source| ListenError { address, source };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
-        let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(accept(net, listener, stopped));
-        Ok(PeerListener { address, stop: Mutex::new(Some(stop)), task: Mutex::new(Some(task)) })
-    }
-
     /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -83,7 +95,7 @@ impl PeerListener {
 
     /// Stops listening and closes all accepted connections.
     pub async fn shutdown(&self) {
-        drop(self.stop.lock().take());
+        self.stop.cancel();
         let task = self.task.lock().take();
         if let Some(task) = task
             && let Err(error) = task.await
@@ -93,86 +105,14 @@ impl PeerListener {
     }
 }
 
-/// The connections that have not authenticated yet, oldest first. Dropping a sender closes its connection.
-#[derive(Default)]
-struct Handshakes(Vec<(IpAddr, oneshot::Sender<()>)>);
-
-impl Handshakes {
-    /// Adds a connection, which stays until it drops the receiver.
-    fn add(&mut self, address: IpAddr) -> oneshot::Receiver<()> {
-        let (sender, displaced) = oneshot::channel();
-        self.0.retain(|(_, sender)| !sender.is_closed());
-        self.0.push((address, sender));
-        displaced
-    }
-
-    /// Closes the oldest connection of the address that has the most, so that a flood cannot lock out members.
-    fn displace(&mut self) -> bool {
-        self.0.retain(|(_, sender)| !sender.is_closed());
-        let mut counts = HashMap::<IpAddr, usize>::new();
-        for (address, _) in &self.0 {
-            *counts.entry(*address).or_default() += 1;
-        }
-        let oldest = self.0.iter().enumerate().rev().max_by_key(|(_, (address, _))| counts[address]);
-        oldest.map(|(index, _)| index).map(|index| self.0.remove(index)).is_some()
-    }
-}
-
-async fn accept(net: TonicNet, listener: TcpListener, mut stopped: oneshot::Receiver<()>) {
-    let mut connections = JoinSet::new();
-    let mut handshakes = Handshakes::default();
-    loop {
-        while connections.try_join_next().is_some() {}
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            _ = &mut stopped => break,
-        };
-        match accepted {
-            Ok((stream, from)) if connections.len() < CONNECTIONS_MAX || handshakes.displace() => {
-                connections.spawn(serve(net.clone(), stream, from, handshakes.add(from.ip())));
-                // Lets a displaced connection close its socket before the next one is accepted.
-                tokio::task::yield_now().await;
-            }
-            Ok((_, from)) => tracing::warn!(%from, "rejected peer connection: too many connections"),
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept peer connection");
-                // Most likely out of file descriptors; back off instead of spinning.
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
-    }
-    connections.shutdown().await;
-}
-
-/// Authenticates and serves one connection.
-async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr, displaced: oneshot::Receiver<()>) {
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%from, %error, "failed to set TCP_NODELAY on peer connection");
-        return;
-    }
+/// Identifies the member behind a connection and serves it.
+async fn serve(net: TonicNet, Connection { stream, address: from, certificates: chain, slot }: Connection) {
+    slot.keep();
     let (tls, named) = match &net.inner.auth {
-        PeerAuth::Plain => {
-            drop(displaced);
-            return serve_calls(net, None, from, stream).await;
-        }
+        PeerAuth::Plain => return serve_calls(net, None, from, stream).await,
         PeerAuth::Member(tls) => (tls.clone(), true),
         PeerAuth::Ca(tls) => (tls.clone(), false),
     };
-    let configs = tls.configs();
-    let handshake = TlsAcceptor::from(configs.server.clone()).accept(stream);
-    let handshake = tokio::select! {
-        handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => handshake,
-        _ = displaced => return,
-    };
-    let stream = match handshake {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => {
-            tracing::debug!(%from, %error, "peer TLS handshake failed");
-            return;
-        }
-        Err(_) => return,
-    };
-    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let member = chain.first().filter(|_| named).and_then(member_of);
     if named && member.is_none() {
         tracing::warn!(%from, "rejected peer connection: certificate has no member name");
@@ -180,33 +120,32 @@ async fn serve(net: TonicNet, stream: TcpStream, from: SocketAddr, displaced: on
     }
     tokio::select! {
         () = serve_calls(net, member, from, stream) => {}
-        () = distrusted(&tls, configs, &chain) => {
+        () = distrusted(&tls, &chain) => {
             tracing::info!(%from, "closing peer connection: its CA is no longer trusted");
         }
     }
 }
 
-/// Completes when a configuration that replaces `verified` rejects the issuer of `chain`.
-async fn distrusted(tls: &PeerTls, mut verified: Arc<TlsConfigs>, chain: &[CertificateDer<'_>]) {
+/// Completes when the current configuration rejects the issuer of `chain`.
+async fn distrusted(tls: &PeerTls, chain: &[CertificateDer<'_>]) {
     let Some((leaf, intermediates)) = chain.split_first() else { return };
     // Expiry does not end an established connection.
     let accepted_at = UnixTime::now();
+    // Unknown at first, because the configuration may have been replaced during the handshake.
+    let mut verified: Option<Arc<TlsConfigs>> = None;
     loop {
         tokio::time::sleep(TRUST_CHECK_INTERVAL).await;
-        let previous = std::mem::replace(&mut verified, tls.configs());
-        if !Arc::ptr_eq(&previous, &verified)
-            && verified.verifier.verify_client_cert(leaf, intermediates, accepted_at).is_err()
-        {
+        let current = tls.configs();
+        let is_verified = verified.as_ref().is_some_and(|verified| Arc::ptr_eq(verified, &current));
+        if !is_verified && current.verifier.verify_client_cert(leaf, intermediates, accepted_at).is_err() {
             return;
         }
+        verified = Some(current);
     }
 }
 
 /// Serves a connection. If its certificate identified `member`, only calls from that member are accepted.
-async fn serve_calls<S>(net: TonicNet, member: Option<MemberId>, from: SocketAddr, stream: S)
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+async fn serve_calls(net: TonicNet, member: Option<MemberId>, from: SocketAddr, stream: Stream) {
     if let Err(error) = accept_calls(net, member, stream).await {
         tracing::debug!(%from, %error, "peer connection closed");
     }
@@ -216,11 +155,7 @@ where
 ///
 /// Like the client, this uses `h2` directly: the per-call overhead of a gRPC framework exceeded the cost of
 /// most calls.
-async fn accept_calls<S>(net: TonicNet, member: Option<MemberId>, stream: S) -> Result<(), String>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let failed = |error: h2::Error| error.to_string();
+async fn accept_calls(net: TonicNet, member: Option<MemberId>, stream: Stream) -> Result<(), BoxError> {
     let mut connection = Builder::new()
         .initial_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -228,8 +163,7 @@ where
         .max_header_list_size(HEAD_BYTES_MAX)
         .max_concurrent_streams(CALLS_MAX)
         .handshake::<_, Bytes>(stream)
-        .await
-        .map_err(failed)?;
+        .await?;
     let pings = connection.ping_pong().expect("invariant: the ping handle is taken only once");
     let mut keepalive = pin!(keepalive_failure(pings));
     // Each call runs in its own task, so that a slow call cannot delay heartbeats.
@@ -237,14 +171,14 @@ where
     loop {
         let accepted = tokio::select! {
             accepted = connection.accept() => accepted,
-            () = &mut keepalive => return Err("keepalive ping timed out".to_owned()),
+            () = &mut keepalive => return Err("keepalive ping timed out".into()),
         };
         while handlers.try_join_next().is_some() {}
         match accepted {
             Some(Ok((call, respond))) => {
                 handlers.spawn(handle_call(net.clone(), member, call, respond));
             }
-            Some(Err(error)) => return Err(failed(error)),
+            Some(Err(error)) => return Err(error.into()),
             None => return Ok(()),
         }
     }

@@ -1,8 +1,11 @@
 //! Connection limits. At a limit, a new connection displaces one that has not authenticated, so that clients
-//! without credentials cannot lock out those that have them. Authenticated connections never take the last
-//! slots, and are displaced in turn, starting with the tenant that has the most. Nodes and administrators have
-//! slots of their own, so that a large cluster does not need a limit that tenants could fill. There is no upstream
-//! counterpart.
+//! without credentials cannot lock out those that have them. There is no upstream counterpart.
+//!
+//! A server that has authenticated a client says so in one of three ways, by how far it trusts the client:
+//! - [`ConnectionSlot::mark_authenticated`] for a tenant, which can be displaced in turn if it has too many.
+//! - [`ConnectionSlot::keep`] for a client that is never displaced, and may fill the shared slots.
+//! - [`ConnectionSlot::promote`] for nodes and administrators. They have slots of their own, so that a large cluster
+//!   does not need a limit that tenants could fill.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -12,22 +15,28 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of concurrent connections across all listeners. An HTTP/2 client needs only one.
-const CONNECTIONS_MAX: usize = 4096;
-const CONNECTIONS_MIN: usize = 16;
-/// The connections take at most one in this many file descriptors. The store, the etcd API and the connections
-/// that requests open to kubelets and webhooks need the others.
-const DESCRIPTORS_PER_CONNECTION: u64 = 4;
+/// Numbers of concurrent connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    /// The slots in which every connection starts.
+    pub shared: usize,
+    /// The shared slots that one IP address may have.
+    pub per_address: usize,
+    /// The further slots for [`ConnectionSlot::promote`].
+    pub reserved: usize,
+}
 
-/// Maximum number of reserved connections, and the file descriptors that they leave to everything else.
-const RESERVED_MAX: usize = 32_768;
-const UNRESERVED_DESCRIPTORS: u64 = 12_288;
+impl ConnectionLimits {
+    /// Allows `shared` connections, from any addresses.
+    pub const fn new(shared: usize) -> ConnectionLimits {
+        ConnectionLimits { shared, per_address: shared, reserved: 0 }
+    }
+}
 
 /// The open connections.
 #[derive(Debug)]
-pub(super) struct Connections {
-    limit: usize,
-    reserved_limit: usize,
+pub struct Connections {
+    limits: ConnectionLimits,
     table: Mutex<Table>,
 }
 
@@ -84,7 +93,7 @@ impl<K: Eq + Hash> Groups<K> {
 
 /// Guard that counts one connection against the limits.
 #[derive(Debug)]
-pub(super) struct ConnectionSlot {
+pub struct ConnectionSlot {
     connections: Arc<Connections>,
     id: u64,
     /// Canceled when the slot has been given to another connection. This one must then close.
@@ -92,28 +101,18 @@ pub(super) struct ConnectionSlot {
 }
 
 impl Connections {
-    /// Creates the table for a process that may open `descriptors` files, or any number.
-    pub(super) fn new(descriptors: Option<u64>) -> Arc<Connections> {
-        let allowed = descriptors.and_then(|count| usize::try_from(count / DESCRIPTORS_PER_CONNECTION).ok());
-        let limit = allowed.unwrap_or(usize::MAX).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX);
-        let spare =
-            descriptors.and_then(|count| usize::try_from(count.saturating_sub(UNRESERVED_DESCRIPTORS)).ok());
-        let reserved_limit = spare.unwrap_or(usize::MAX).min(RESERVED_MAX);
-        Arc::new(Connections { limit, reserved_limit, table: Mutex::default() })
-    }
-
-    /// Returns the limit for one IP address, so that a single host cannot starve the others.
-    fn per_address_limit(&self) -> usize {
-        self.limit / 4 * 3
+    /// Creates an empty table.
+    pub fn new(limits: ConnectionLimits) -> Arc<Connections> {
+        Arc::new(Connections { limits, table: Mutex::default() })
     }
 
     /// Reserves a slot for `address`, or returns `None` if its authenticated connections have reached the limit.
     pub(super) fn reserve(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionSlot> {
         let mut table = self.table.lock();
-        if table.per_address.get(&address).is_some_and(|count| *count >= self.per_address_limit()) {
+        if table.per_address.get(&address).is_some_and(|count| *count >= self.limits.per_address) {
             let oldest = *table.unauthenticated.groups.get(&address)?.first()?;
             table.close(oldest);
-        } else if table.open.len() >= self.limit {
+        } else if table.open.len() >= self.limits.shared {
             // A flood displaces its own connections, not those of a client that is about to authenticate.
             let oldest = *table.unauthenticated.largest()?.first()?;
             table.close(oldest);
@@ -150,10 +149,18 @@ impl Table {
 }
 
 impl ConnectionSlot {
-    /// Moves the connection to a reserved slot, unless there is none or `owner` has `owner_max` already.
-    pub(super) fn promote(&self, owner: &str, owner_max: usize) {
+    /// Exempts the connection from displacement.
+    pub fn keep(&self) {
         let mut table = self.connections.table.lock();
-        let is_allowed = table.reserved.count < self.connections.reserved_limit
+        if let Some(address) = table.open.get(&self.id).map(|open| open.address) {
+            table.unauthenticated.remove(&address, self.id);
+        }
+    }
+
+    /// Moves the connection to a reserved slot, unless there is none or `owner` has `owner_max` already.
+    pub fn promote(&self, owner: &str, owner_max: usize) {
+        let mut table = self.connections.table.lock();
+        let is_allowed = table.reserved.count < self.connections.limits.reserved
             && table.reserved.groups.get(owner).map_or(0, BTreeSet::len) < owner_max;
         if is_allowed && table.release(self.id).is_some() {
             table.reserved.insert(owner.to_owned(), self.id);
@@ -163,8 +170,8 @@ impl ConnectionSlot {
 
     /// Records that the client has presented a valid credential of `tenant`. A tenant may have half of the slots,
     /// which leaves some to others behind the same address, and all tenants together seven eighths.
-    pub(super) fn mark_authenticated(&self, tenant: &str) {
-        let (limit, mut table) = (self.connections.limit, self.connections.table.lock());
+    pub fn mark_authenticated(&self, tenant: &str) {
+        let (limit, mut table) = (self.connections.limits.shared, self.connections.table.lock());
         let Some(connection) = table.open.get_mut(&self.id).filter(|open| open.tenant.is_none()) else {
             return;
         };
@@ -195,9 +202,30 @@ impl Drop for ConnectionSlot {
 mod tests {
     use super::*;
 
+    const CONNECTIONS_MAX: usize = 4096;
+
+    /// Returns a table with the proportions of the API server's.
+    fn table(shared: usize, reserved: usize) -> Arc<Connections> {
+        Connections::new(ConnectionLimits { shared, per_address: shared / 4 * 3, reserved })
+    }
+
+    #[test]
+    fn kept_connections_are_never_displaced() {
+        let (connections, address) =
+            (Connections::new(ConnectionLimits::new(2)), IpAddr::from([10, 0, 0, 1]));
+        let kept = connections.reserve(address).expect("a slot");
+        kept.keep();
+        let [idle, last] = [(); 2].map(|()| connections.reserve(address).expect("a slot"));
+        assert!(idle.displaced.is_cancelled() && !kept.displaced.is_cancelled());
+        last.keep();
+        assert!(connections.reserve(address).is_none());
+        drop(kept);
+        assert!(connections.reserve(address).is_some());
+    }
+
     #[test]
     fn five_thousand_nodes_take_no_slots_from_tenants() {
-        let (connections, address) = (Connections::new(Some(20_000)), IpAddr::from([10, 0, 0, 1]));
+        let (connections, address) = (table(CONNECTIONS_MAX, 7712), IpAddr::from([10, 0, 0, 1]));
         let connect = |node: usize| {
             let slot = connections.reserve(address).expect("a slot");
             slot.promote(&node.to_string(), 1);
@@ -216,7 +244,7 @@ mod tests {
 
     #[test]
     fn connections_are_limited_per_ip() {
-        let addresses = Connections::new(None);
+        let addresses = table(CONNECTIONS_MAX, 0);
         let (greedy, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
         let reserved = std::iter::from_fn(|| addresses.reserve(greedy));
         let mut slots: Vec<ConnectionSlot> =
@@ -232,7 +260,7 @@ mod tests {
     #[test]
     fn authenticated_floods_leave_slots_and_descriptors_to_others() {
         for (hosts, tenants) in [(1, 1), (2, 1), (2, 2), (50, 9)] {
-            let connections = Connections::new(Some(1024));
+            let connections = table(256, 0);
             let connect = |host: usize, tenant: &str| {
                 let slot = connections.reserve(IpAddr::from([10, 0, 0, host as u8])).expect("a slot");
                 slot.mark_authenticated(tenant);
@@ -249,7 +277,7 @@ mod tests {
     #[test]
     fn a_flood_displaces_only_its_own_connections() {
         for flooders in [1, 2, 200] {
-            let connections = Connections::new(None);
+            let connections = table(CONNECTIONS_MAX, 0);
             let reserve =
                 |host: usize| connections.reserve(IpAddr::from([10, 0, 0, host as u8])).expect("a slot");
             let (neighbor, handshaking) = (reserve(0), reserve(255));
