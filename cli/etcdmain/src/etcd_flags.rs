@@ -147,7 +147,7 @@ pub(crate) fn retention(mode: CompactionMode, text: &str) -> Result<Option<Reten
 pub(crate) fn seconds(text: &str) -> Result<Duration> {
     match text.parse() {
         Ok(seconds) => Ok(Duration::from_secs(seconds)),
-        Err(_) => duration(text),
+        Err(_) => Ok(duration(text)?),
     }
 }
 

@@ -1,12 +1,11 @@
-//! The parser for duration flags.
+//! The parsers for duration flags, which take Go's notation, such as `50s` or `1h30m`.
 
-use std::time::Duration;
-
-use anyhow::Result;
+use client::duration::{DurationError, parse_nanos};
 use jiff::SignedDuration;
 
-/// Parses a non-negative duration such as `50s` or `1h30m`.
-pub fn duration(text: &str) -> Result<Duration> {
-    let duration: SignedDuration = text.parse()?;
-    Ok(Duration::try_from(duration)?)
+pub use client::duration::parse as duration;
+
+/// Parses a duration that is added to timestamps.
+pub fn signed_duration(text: &str) -> Result<SignedDuration, DurationError> {
+    parse_nanos(text).map(SignedDuration::from_nanos)
 }

@@ -10,6 +10,7 @@ use auth::{AuthorizerChain, TokenAuthenticator};
 use clap::Args;
 use cluster::files;
 use component_base::{Impact, Job, Task, Tasks};
+use cluster::flags::duration::signed_duration;
 use identity::{Authorizers, Oidc, OidcFlags, ReviewVersion, TokenWebhook};
 use jiff::SignedDuration;
 use serde_json::Value;
@@ -64,7 +65,7 @@ pub(crate) struct IdentityArgs {
     #[arg(long, value_name = "VERSION", default_value = "v1beta1")]
     authentication_token_webhook_version: ReviewVersion,
     /// How long the token webhook's responses are cached.
-    #[arg(long, value_name = "DURATION", default_value = "2m")]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = signed_duration)]
     authentication_token_webhook_cache_ttl: SignedDuration,
     /// AuthorizationConfiguration file that places webhooks before or after the Node and RBAC authorizers.
     /// Changes are applied without a restart.
@@ -77,10 +78,10 @@ pub(crate) struct IdentityArgs {
     #[arg(long, value_name = "VERSION", default_value = "v1beta1")]
     authorization_webhook_version: ReviewVersion,
     /// How long the authorization webhook's approvals are cached.
-    #[arg(long, value_name = "DURATION", default_value = "5m")]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = signed_duration)]
     authorization_webhook_cache_authorized_ttl: SignedDuration,
     /// How long the authorization webhook's other responses are cached.
-    #[arg(long, value_name = "DURATION", default_value = "30s")]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = signed_duration)]
     authorization_webhook_cache_unauthorized_ttl: SignedDuration,
     /// AdmissionConfiguration file with the Pod Security defaults and exemptions.
     #[arg(long, value_name = "FILE")]

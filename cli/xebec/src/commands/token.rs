@@ -9,6 +9,7 @@ use cluster::bootstrap::master_join::{MASTER_TOKENS_PATH, TokenInfo, TokenReques
 use cluster::clients::admin::{Admin, Masters};
 use cluster::clients::certificates::{Bundle, CERTIFICATES_PATH};
 use cluster::files;
+use cluster::flags::duration::signed_duration;
 use cluster::pki::join_token::generate;
 use cluster::process::current_thread_runtime;
 use http::{Method, StatusCode};
@@ -63,16 +64,11 @@ pub(crate) struct Create {
     master: bool,
     /// Token lifetime (e.g. 2h or 30m); 0 means that a worker token never expires [default: 24h, or 1h with
     /// --master].
-    #[arg(long, value_parser = ttl)]
+    #[arg(long, value_parser = signed_duration)]
     ttl: Option<SignedDuration>,
     /// Print the full `xebec worker` or `xebec master` command instead of only the token.
     #[arg(long)]
     print_join_command: bool,
-}
-
-/// Parses a token lifetime. A unit is required for every value except 0.
-fn ttl(text: &str) -> Result<SignedDuration> {
-    Ok(if text == "0" { SignedDuration::ZERO } else { text.parse()? })
 }
 
 /// Runs `xebec token`.

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::items;
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::cipher::{self, DecryptionContext, PaddedBlockDecryptingKey, UnboundCipherKey};
 use base64::Engine;
@@ -31,15 +32,13 @@ impl EncryptionConfig {
     }
 
     fn parse(text: &str) -> Result<EncryptionConfig> {
-        fn list(value: &Value) -> &[Value] {
-            value.as_array().map(Vec::as_slice).unwrap_or_default()
-        }
         let config: Value = yaml_serde::from_str(text)?;
         ensure!(config["resources"].is_array(), "expected an EncryptionConfiguration with `resources`");
         let mut keys = Vec::new();
-        for provider in list(&config["resources"]).iter().flat_map(|resource| list(&resource["providers"])) {
+        for provider in items(&config["resources"]).iter().flat_map(|resource| items(&resource["providers"]))
+        {
             for (name, open) in PROVIDERS {
-                for key in list(&provider[name]["keys"]) {
+                for key in items(&provider[name]["keys"]) {
                     let [id, secret] =
                         ["name", "secret"].map(|field| key[field].as_str().unwrap_or_default());
                     let secret = STANDARD

@@ -3,6 +3,7 @@
 use component_base::Impact;
 use component_base::health::Report;
 use serde::Deserialize;
+use apimachinery::json::{items, text};
 use serde_json::Value;
 
 /// The health of a cluster. The discriminant is the exit code.
@@ -27,7 +28,7 @@ impl Verdict {
 
 /// Returns the verdict and the reasons for it.
 pub(super) fn judge(report: &Value) -> (Verdict, Vec<String>) {
-    let list = |field: &str| report[field].as_array().map(Vec::as_slice).unwrap_or_default();
+    let list = |field: &str| items(&report[field]);
     let mut reasons: Vec<String> = list("members").iter().filter_map(master_problem).collect();
     reasons.extend(task_problems(list("members"), &[Impact::Degraded, Impact::Unready]));
     if report["quorum"] != true {
@@ -115,10 +116,6 @@ fn master_problem(member: &Value) -> Option<String> {
         "Learner" => Some(format!("{name} does not vote: it is still joining, or was removed")),
         _ => None,
     }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 #[cfg(test)]
