@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::body::Body;
 use component_base::health::{Health, Impact, Report};
 use http::{Response, StatusCode};
-use store_api::{Consistency, StoreHandle};
+use store_api::{Consistency, ReadError, StoreHandle};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -26,6 +26,17 @@ const DISTANT_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the result of a quorum probe is cached.
 const QUORUM_MAX_AGE: Duration = Duration::from_millis(800);
 
+/// The reason for which a check fails.
+#[derive(Clone, Debug, thiserror::Error)]
+enum CheckError {
+    #[error(transparent)]
+    Store(ReadError),
+    #[error("no quorum: linearizable read timed out")]
+    NoQuorum,
+    #[error("bootstrap objects have not been created yet")]
+    NotBootstrapped,
+}
+
 /// State of the readiness checks.
 pub(crate) struct Readiness {
     store: StoreHandle,
@@ -33,7 +44,7 @@ pub(crate) struct Readiness {
     quorum_timeout: Duration,
     bootstrapped: AtomicBool,
     /// Time and result of the last quorum probe. The lock makes concurrent callers share one probe.
-    quorum: Mutex<Option<(Instant, Result<(), String>)>>,
+    quorum: Mutex<Option<(Instant, Result<(), CheckError>)>>,
 }
 
 impl Readiness {
@@ -50,7 +61,7 @@ impl Readiness {
     }
 
     /// Checks that a linearizable read succeeds. The result is cached for [`QUORUM_MAX_AGE`].
-    async fn quorum(&self) -> Result<(), String> {
+    async fn quorum(&self) -> Result<(), CheckError> {
         let mut cached = self.quorum.lock().await;
         if let Some((at, result)) = cached.as_ref()
             && at.elapsed() < QUORUM_MAX_AGE
@@ -60,8 +71,8 @@ impl Readiness {
         let probe = self.store.barrier(Consistency::Linearizable, self.quorum_timeout);
         let result = match tokio::time::timeout(self.quorum_timeout, probe).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no quorum: linearizable read timed out".to_owned()),
+            Ok(Err(error)) => Err(CheckError::Store(error)),
+            Err(_) => Err(CheckError::NoQuorum),
         };
         *cached = Some((Instant::now(), result.clone()));
         result
@@ -80,7 +91,7 @@ impl Readiness {
         self.bootstrapped.store(true, Ordering::Release);
     }
 
-    async fn run(&self, check: Check) -> Result<(), String> {
+    async fn run(&self, check: Check) -> Result<(), CheckError> {
         match check {
             Check::Ping => Ok(()),
             Check::Quorum => self.quorum().await,
@@ -88,11 +99,11 @@ impl Readiness {
         }
     }
 
-    fn bootstrap(&self) -> Result<(), String> {
+    fn bootstrap(&self) -> Result<(), CheckError> {
         if self.bootstrapped.load(Ordering::Acquire) {
             return Ok(());
         }
-        Err("bootstrap objects have not been created yet".to_owned())
+        Err(CheckError::NotBootstrapped)
     }
 }
 
