@@ -210,8 +210,8 @@ mod tests {
             [(&winner, now, true), (&loser, now, false), (&winner, now + DEFAULT_TTL, false)]
         {
             assert_eq!(
-                tokens.authenticate(credential, &[], at).await.map(|user| user.is_some()),
-                Ok(expected)
+                tokens.authenticate(credential, &[], at).await.map(|user| user.is_some()).ok(),
+                Some(expected)
             );
         }
         store.shutdown().await;

@@ -1,9 +1,9 @@
 //! Judges the health of a cluster from the report of `xebec status`.
 
+use apimachinery::json::{items, text};
 use component_base::Impact;
 use component_base::health::Report;
 use serde::Deserialize;
-use apimachinery::json::{items, text};
 use serde_json::Value;
 
 /// The health of a cluster. The discriminant is the exit code.
