@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn failing_backups_and_unfinished_upgrades_are_reported() {
-        let good = json!({"name": "a", "version": "1", "backups": {"recoveryKey": "k", "error": null}});
+        let good = json!({"name": "a", "version": "1", "backups": {"recoveryKey": "k"}});
         let warn = |members: &[&Value]| warnings(&json!({"members": members})).concat();
         assert_eq!(warn(&[&good, &good, &json!({"role": "Unreachable"})]), "");
         assert!(warn(&[&good, &json!({"version": "2"})]).contains("different versions"));
