@@ -19,6 +19,7 @@ use client::HeldLease;
 use cluster::networking::API_PORT;
 use cluster::pki::cluster_cas::api_bundle;
 use cluster::pki::reloading::Reloading;
+use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
 use component_base::{Impact, Job, Tasks};
 use controllers::kubernetes_service;
 use gateway::Gateway;
@@ -62,7 +63,13 @@ pub(crate) fn start(
     store: &StoreHandle,
     tasks: &Tasks,
 ) -> Result<()> {
-    let ca_bundle = api_bundle(&settings.master.pki)?;
+    let pki = &settings.master.pki;
+    let trusted = api_bundle(pki)?;
+    let ca = Reloading::load(vec![pki.join("ca.crt"), pki.join("ca.key")], |pem| {
+        let pair = CertKeyPair { cert: pem[0].clone(), key: pem[1].clone() };
+        CertificateAuthority::from_pair(&pair)?;
+        Ok(pair)
+    })?;
     let lease = watch::Sender::new(None);
     let ready = watch::Sender::new(BTreeSet::new());
     let view = watch::Sender::new(View::default());
@@ -91,7 +98,7 @@ pub(crate) fn start(
         events::record(api.clone(), members.clone(), live.clone())
     });
 
-    let (members, trusted) = (store.clone(), ca_bundle.clone());
+    let members = store.clone();
     tasks.spawn(Job::new("master-probes", Impact::Degraded, REMEDY), move |_| {
         probe_masters(members.clone(), trusted.clone(), ready.clone())
     });
@@ -100,7 +107,7 @@ pub(crate) fn start(
     server.add_metrics(Arc::new(ControllerMetrics { view: view.clone(), reports }));
     let gateway = Gateway::new(server, view.subscribe(), report, tasks.health().register(INFORMERS));
     let runtime = Handle::current();
-    let supervisor = Supervisor { settings, ca_bundle, store: store.clone(), gateway, runtime, view };
+    let supervisor = Supervisor { settings, ca, store: store.clone(), gateway, runtime, view };
     Ok(tasks.spawn_isolated(supervisor::JOB, move |task| supervisor.clone().run(task))?)
 }
 

@@ -12,9 +12,8 @@ use client::kube::Client;
 use client::metrics::{self, Gauge, Metric};
 use client::{HeldLease, Informers, quarantine};
 use cluster::components::{CloudProvider, Component};
-use cluster::files;
 use cluster::networking::{API_PORT, NODE_CIDR_PREFIX};
-use cluster::pki::x509::CertificateAuthority;
+use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
 use cluster::process::current_thread_runtime;
 use component_base::Health;
 use controllers::ControllersConfig;
@@ -56,8 +55,9 @@ pub fn run() -> Result<()> {
     confine(settings.memory_limit)?;
     quarantine::set_journal(io::stdout().as_fd().try_clone_to_owned()?.into());
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let ca = protocol::receive_ca(&socket).context("failed to receive the CA from the master")?;
     socket.set_nonblocking(true)?;
-    current_thread_runtime()?.block_on(serve(settings, socket))
+    current_thread_runtime()?.block_on(serve(settings, ca, socket))
 }
 
 /// Ties this process to its master and makes it the first to yield CPU and memory.
@@ -112,7 +112,7 @@ async fn post(master: &transport::Client, host: &'static str, body: Vec<u8>) -> 
     Ok(body.into())
 }
 
-async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
+async fn serve(settings: Settings, ca: CertKeyPair, socket: UnixStream) -> Result<()> {
     let master = connect(socket)?;
     let mut tasks = JoinSet::new();
     let (lease_sender, lease) = watch::channel(None);
@@ -136,7 +136,7 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
         }));
     }
     let controllers_config = ControllersConfig {
-        root_ca_pem: files::read_to_string(&config.pki.join("ca.crt"))?,
+        root_ca_pem: ca.cert.clone(),
         pod_cidr: config.networking.pod_cidr.clone(),
         node_mask: NODE_CIDR_PREFIX,
         service_cidr: config.networking.service_cidr.clone(),
@@ -145,7 +145,7 @@ async fn serve(settings: Settings, socket: UnixStream) -> Result<()> {
         has_scheduler,
     };
     let mut all = controllers::all(&informers, controllers_config);
-    let signer = Arc::new(CsrSigner(CertificateAuthority::load(&config.pki, "ca")?));
+    let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
     all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
     all.push(Arc::new(KubernetesServiceController::new(&informers, ready, API_PORT)));
     let components = &config.components;

@@ -1,14 +1,18 @@
 //! What a master and its controller process exchange.
 //!
-//! The process's standard input is one end of a socket pair, over which it speaks HTTP/2 to the master. The pair
-//! has no address, so holding it is the credential. Standard output is the journal of [`client::quarantine`].
+//! The process's standard input is one end of a socket pair, over which it receives the CA and then speaks
+//! HTTP/2 to the master. The pair has no address, so holding it is the credential. Standard output is the
+//! journal of [`client::quarantine`].
 
 use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use client::quarantine::Suspect;
 use cluster::bootstrap::master_config::MasterConfig;
+use cluster::pki::x509::CertKeyPair;
 use serde::{Deserialize, Serialize};
 
 /// The environment variable that holds the [`Settings`] as JSON.
@@ -61,4 +65,21 @@ pub(super) struct Heartbeat {
     pub(super) seen: View,
     /// Why informers cannot list or watch, if any cannot.
     pub(super) informer_failure: Option<String>,
+}
+
+/// Sends the CA as JSON after its 32-bit length, which fits in the socket's buffer. The process thus reads no file,
+/// and can start while the PKI directory hangs.
+pub(super) fn send_ca(mut socket: &UnixStream, ca: &CertKeyPair) -> io::Result<()> {
+    let json = serde_json::to_vec(ca)?;
+    socket.write_all(&u32::try_from(json.len()).map_err(io::Error::other)?.to_be_bytes())?;
+    socket.write_all(&json)
+}
+
+/// Receives what [`send_ca`] sent.
+pub(super) fn receive_ca(mut socket: &UnixStream) -> io::Result<CertKeyPair> {
+    let mut length = [0; 4];
+    socket.read_exact(&mut length)?;
+    let mut json = vec![0; u32::from_be_bytes(length) as usize];
+    socket.read_exact(&mut json)?;
+    Ok(serde_json::from_slice(&json)?)
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use client::quarantine::{Strikes, Suspect};
 use cluster::pki::reloading::Reloading;
+use cluster::pki::x509::CertKeyPair;
 use component_base::process::{Child, KILL_TIMEOUT, Launch, Pid, Program, Restart, supervise};
 use component_base::{Backoff, Impact, Job, Task};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -22,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::JOB_NAME;
 use super::gateway::Gateway;
-use super::protocol::{SETTINGS_VARIABLE, Settings, View};
+use super::protocol::{SETTINGS_VARIABLE, Settings, View, send_ca};
 
 /// The master stays ready, since an object that crashes the controllers must be deleted through its API server.
 pub(super) const JOB: Job = Job::new(
@@ -45,8 +46,8 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(super) struct Supervisor {
     pub(super) settings: Settings,
-    /// The process reads the CA once, so it is restarted when this changes.
-    pub(super) ca_bundle: Reloading<String>,
+    /// The process receives the CA once, so it is restarted when this changes.
+    pub(super) ca: Reloading<CertKeyPair>,
     pub(super) store: StoreHandle,
     pub(super) gateway: Arc<Gateway>,
     /// The runtime that serves the process's requests.
@@ -72,7 +73,7 @@ struct Controllers {
 
 /// What belongs to one process.
 struct Instance {
-    ca_bundle: String,
+    ca: CertKeyPair,
     journal: File,
     _connection: AbortOnDropHandle<()>,
 }
@@ -89,13 +90,15 @@ impl Controllers {
 #[async_trait]
 impl Program for Controllers {
     async fn start(&mut self) -> io::Result<Child> {
-        let Supervisor { settings, ca_bundle, store, gateway, runtime, .. } = &self.supervisor;
+        let Supervisor { settings, ca, store, gateway, runtime, .. } = &self.supervisor;
         if self.current.take().is_some() {
             // This process must list what the last one had proposed. Without a quorum it will not act anyway.
             let _ = store.barrier(Consistency::Linearizable, BARRIER_TIMEOUT).await;
         }
         let journal = File::from(memfd_create(c"journal", MFdFlags::MFD_CLOEXEC)?);
         let (ours, theirs) = UnixStream::pair()?;
+        let ca = ca.current();
+        send_ca(&ours, &ca)?;
         // The link names this release even after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
         command
@@ -106,14 +109,14 @@ impl Program for Controllers {
             .stdin(OwnedFd::from(theirs))
             .stdout(journal.try_clone()?);
         let connection = gateway.clone().serve(ours, runtime)?;
-        self.current = Some(Instance { ca_bundle: ca_bundle.current(), journal, _connection: connection });
+        self.current = Some(Instance { ca, journal, _connection: connection });
         let child = Child::spawn(Launch { command, log: None, pid_file: None }).await?;
         tracing::info!(pid = %child.pid(), "controller process started");
         Ok(child)
     }
 
     async fn monitor(&mut self, pid: Pid) -> Restart {
-        let Supervisor { settings, ca_bundle, gateway, .. } = &self.supervisor;
+        let Supervisor { settings, ca, gateway, .. } = &self.supervisor;
         let mut silent_checks = 0;
         let mut stall = None;
         loop {
@@ -139,7 +142,7 @@ impl Program for Controllers {
             if silent_checks == SILENT_CHECKS_MAX {
                 return Restart::Failed(format!("sent no heartbeat for {silence:?}"));
             }
-            if self.current.as_ref().is_some_and(|current| current.ca_bundle != ca_bundle.current()) {
+            if self.current.as_ref().is_some_and(|current| current.ca != ca.current()) {
                 return Restart::Planned;
             }
             self.publish_set_aside();

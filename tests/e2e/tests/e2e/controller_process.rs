@@ -193,7 +193,9 @@ fn hung_files() -> Result<()> {
     let (kubectl, master) = (cluster.kubectl()?, cluster.pid(MASTER)?);
 
     let _mount = HungMount::over(&backups)?;
-    for file in ["masters/master-1/apiserver.crt", "masters/master-1/peer.crt", "pki/encryption-keys"] {
+    for file in
+        ["masters/master-1/apiserver.crt", "masters/master-1/peer.crt", "pki/encryption-keys", "pki/ca.key"]
+    {
         replace_with_fifo(&dir.join(file))?;
     }
     wait_for_report(&cluster, "warnings", MASTER, "backups")?;
