@@ -59,9 +59,8 @@ pub(crate) async fn serve(server: &ServerState, call: &ApiCall) -> HandlerResult
         };
         let page = server.registry.changes(&call.catalog, start.since, select).await?;
         let visible = visible(server, call, page.changes).await;
-        let describe =
-            async { visible.iter().map(|change| entry(change, query.flag("references"))).collect::<Value>() };
-        feed["changes"] = call.account.run(visible.iter().map(ObjectChange::bytes).sum(), describe).await;
+        call.account.offload_if_large(visible.iter().map(ObjectChange::bytes).sum()).await;
+        feed["changes"] = visible.iter().map(|change| entry(change, query.flag("references"))).collect();
         feed["revision"] = page.revision.to_string().into();
         feed["more"] = page.more.into();
     }

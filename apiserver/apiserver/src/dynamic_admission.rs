@@ -4,14 +4,14 @@
 //! # Invariants
 //! - Configuration is read from the local replica by each request, so every master enforces a configuration
 //!   from the moment it has applied it.
-//! - No lock is held while a webhook is called.
+//! - No lock, seat or thread is held while a webhook is called.
+//! - Expressions are evaluated in the CPU pool, and stop when their request ends.
 //! - Requests for admission configuration are exempt, so a broken configuration can always be removed.
 
 mod activation;
 pub(crate) mod configuration;
 pub(crate) mod context;
-mod cost_limit;
-mod match_conditions;
+mod expression;
 pub(crate) mod matching;
 pub(crate) mod policy;
 pub(crate) mod reinvocation;

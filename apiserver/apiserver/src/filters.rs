@@ -1,7 +1,9 @@
 //! The filter chain that every request passes through, in the order of [`FilterChain::serve`]: panic
-//! recovery, audit, authentication, impersonation, priority and fairness, authorization, fencing, timeout and
-//! cost.
+//! recovery, audit, authentication, impersonation, authorization, fencing, priority and fairness, timeout and cost.
 //! The upstream counterparts are `DefaultBuildHandlerChain` and `k8s.io/apiserver/pkg/endpoints/filters`.
+//!
+//! Unlike upstream, a request waits for seats only once it is authorized and its body has arrived, so that neither
+//! a credential without a role nor a slow sender can occupy any.
 
 pub(crate) mod authentication;
 mod authorization;
@@ -20,6 +22,7 @@ use axum::body::Body;
 use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use kinds::Catalog;
+use tokio::time::Instant;
 use tower::ServiceExt;
 
 use self::authentication::Peer;
@@ -80,7 +83,7 @@ impl FilterChain {
         lifetime: Arc<Lifetime>,
     ) -> Response<Body> {
         let peer = &*peer;
-        let started = tokio::time::Instant::now();
+        let started = Instant::now();
         let query = request.uri().query().unwrap_or_default();
         let info = RequestInfo::parse(request.method(), request.uri().path(), query);
         let wants_pretty = negotiate::wants_pretty(request.headers(), query);
@@ -139,15 +142,21 @@ impl FilterChain {
         let account = response.extensions_mut().remove::<Arc<Account>>();
         // Proxied responses are passed through unmodified.
         if wants_pretty && info.subresource != "proxy" {
-            let length = response::length(&response);
-            let indented = response::indented(response);
             response = match &account {
-                Some(account) => account.run(length, indented).await,
-                None => indented.await,
+                Some(account) => {
+                    let offloading = Arc::clone(account);
+                    let indented = async move {
+                        offloading.offload_if_large(response_bytes).await;
+                        response::indented(response).await
+                    };
+                    account.run(indented.boxed()).await
+                }
+                None => response::indented(response).await,
             };
         }
         if let Some(account) = account {
-            response = response::delivery::holding(response, account, &self.server.tasks);
+            let timeout = self.server.flow_control.limits.request_timeout;
+            response = response::delivery::holding(response, account, timeout, &self.server.tasks);
         }
         if compress {
             response = response::compressed(response).await;
@@ -203,10 +212,12 @@ impl FilterChain {
         let user = authentication::impersonate(&self.server, caller, request.headers()).await?;
         audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
         let query = Query::parse(request.uri().query().unwrap_or_default());
-        let body = request.body_mut();
-        let account =
-            priority_and_fairness::acquire(&self.server, &catalog, info, &user, &query, body, flow).await?;
-        let account = Arc::new(account);
+        let mut timeout = self.server.flow_control.limits.request_timeout;
+        if !info.is_long_running() {
+            timeout = timeout::request_timeout(&query, timeout)?;
+        }
+        let deadline = Instant::now() + timeout;
+        let account = Arc::new(priority_and_fairness::open(&self.server, info, &user, timeout, flow)?);
         audit_context.account = Some(Arc::clone(&account));
         authorization::authorize(&self.server, info, &user, &query, request.headers(), audit_context).await?;
         let fence = fence::fencing_token(info, &user, request.headers())?;
@@ -226,15 +237,20 @@ impl FilterChain {
             warnings: parking_lot::Mutex::default(),
         };
 
+        let is_aggregated = self.server.aggregator.route(&info.path).is_some();
         if info.is_long_running() {
-            let is_aggregated = self.server.aggregator.route(&info.path).is_some();
-            let query_bytes = request.uri().query().map_or(0, str::len);
-            let memory = cost::reserve_stream(&account, info, is_aggregated, query_bytes).await?;
-            let result = self.handle(call, request).await;
-            account.release_seats();
+            let memory = cost::open_stream(&call, is_aggregated, request.uri().query().map_or(0, str::len)).await?;
+            priority_and_fairness::acquire(&self.server, &call, timeout / 4, flow).await?;
+            let result = self.handle(call, request).boxed().await;
+            account.start_stream();
             return result.map(|response| cost::holding(response, memory));
         }
-        let timeout = timeout::request_timeout(&call.query)?.saturating_sub(flow.waited);
+        if info.is_resource && info.is_mutating() && !is_aggregated {
+            let received = tokio::time::timeout_at(deadline, cost::receive(&call, request.body_mut())).await;
+            received.map_err(|_| ApiError::timeout("timed out reading the request body", 0))??;
+        }
+        priority_and_fairness::acquire(&self.server, &call, timeout / 4, flow).await?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
         let result =
             lifetime.until_timeout(&self.server, info, timeout, self.handle(call, request).boxed()).await;
         flow.in_webhooks = *account.in_webhooks.lock();
@@ -250,23 +266,22 @@ impl FilterChain {
         }
         let caught_up =
             custom_resources::catch_up(&self.server.custom_resources, &self.server.quorum, &mut call).await;
+        let (account, server) = (Arc::clone(&call.account), Arc::clone(&self.server));
         if call.info.path == change_feed::PATH {
-            return call.account.run_metered(0, Box::pin(change_feed::serve(&self.server, &call))).await;
+            return account.run(async move { change_feed::serve(&server, &call).await }.boxed()).await;
         }
         if call.info.is_resource {
-            self.server.node_activity.record(&call.user);
-            let handler = |request| self.backends.serve(&self.server, &call, request);
-            return match cost::charged(&self.server, &call, request, handler).await {
+            server.node_activity.record(&call.user);
+            let backends = Arc::clone(&self.backends);
+            let served = async move { cost::serve(&server, &backends, &call, request).await };
+            return match account.run(served.boxed()).await {
                 // A client that took a stale 404 for the truth might delete the object's dependents.
                 Err(error) if error.code == 404 => caught_up.and(Err(error)),
                 result => result,
             };
         }
         request.extensions_mut().insert(Arc::clone(&call.proposals));
-        let routed = self.routes.clone().oneshot(request);
-        // Health checks must not wait for a turn behind other anonymous requests.
-        let is_metered = !auth::is_open_to_anonymous(&call.info.path);
-        let Ok(response) = if is_metered { call.account.run_metered(0, routed).await } else { routed.await };
+        let Ok(response) = account.run(self.routes.clone().oneshot(request).boxed()).await;
         Ok(response)
     }
 }

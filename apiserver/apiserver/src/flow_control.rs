@@ -3,15 +3,19 @@
 //! A request matches one FlowSchema (`flow_schema`), which names its priority level and its flow. The level
 //! queues it until it has seats for it (`queue_set`), and levels lend each other seats (`borrowing`).
 //!
-//! Two things go beyond upstream. Memory and CPU turns are accounted for as well (`budget`). And seats, queues
-//! and memory are also divided by [tenant](tenant_of), because anyone who can create service accounts can
-//! create any number of flows.
+//! Two things go beyond upstream. Memory (`ledger`, `memory`) and CPU time (`cpu`) are governed as well, and a
+//! request reaches all three through its [`Account`]. And all are divided by [tenant](tenant_of), because anyone who
+//! can create service accounts can create any number of flows. [`Limits`] holds every size.
 
+mod account;
 mod borrowing;
-mod budget;
-mod cpu_debt;
+mod cpu;
 pub(crate) mod debug;
 mod flow_schema;
+mod ledger;
+mod limits;
+mod memory;
+mod owner;
 mod priority_level;
 mod queue_set;
 
@@ -28,8 +32,13 @@ use registry::Registry;
 use registry::bootstrap::flow_control::Configuration;
 use serde_json::Value;
 
-use self::budget::Budgets;
-pub(crate) use self::budget::{Account, LARGE_BYTES, Pool, Reservation, tenant_of};
+pub(crate) use self::account::{Account, CONNECTION_BYTES, SMALL_BYTES};
+use self::cpu::CpuPool;
+pub(crate) use self::ledger::Purpose;
+pub use self::limits::{Limits, LimitsError};
+pub(crate) use self::memory::Charge;
+use self::memory::Memory;
+pub(crate) use self::owner::{Owner, tenant_of};
 pub(crate) use self::flow_schema::FlowSchema;
 pub(crate) use self::priority_level::PriorityLevel;
 use self::priority_level::Settings;
@@ -37,8 +46,6 @@ pub(crate) use self::queue_set::Request;
 use crate::metrics::flow_control::FlowControlMetrics;
 use crate::request::info::RequestInfo;
 
-/// The seats that the priority levels share: the sum of upstream's two default in-flight limits.
-const SERVER_SEATS: u64 = 600;
 /// Interval at which seats are redistributed.
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -60,16 +67,23 @@ struct Table {
 /// The flow control of one API server.
 #[derive(Debug)]
 pub(crate) struct FlowControl {
-    pub(crate) budgets: Arc<Budgets>,
+    pub(crate) limits: Limits,
+    memory: Arc<Memory>,
+    cpu: Arc<CpuPool>,
     table: RwLock<Table>,
     metrics: Arc<FlowControlMetrics>,
 }
 
 impl FlowControl {
     /// Starts with the default configuration.
-    pub(crate) fn new(metrics: Arc<FlowControlMetrics>) -> FlowControl {
-        let budgets = Budgets::new(metrics.over_budget.clone());
-        let control = FlowControl { budgets, table: RwLock::default(), metrics };
+    pub(crate) fn new(limits: Limits, metrics: Arc<FlowControlMetrics>) -> FlowControl {
+        let control = FlowControl {
+            limits,
+            memory: Arc::new(Memory::new(limits)),
+            cpu: Arc::new(CpuPool::new(limits.cpu_threads)),
+            table: RwLock::default(),
+            metrics,
+        };
         control.configure(Vec::new(), Vec::new());
         control.redistribute();
         control
@@ -112,7 +126,7 @@ impl FlowControl {
         let mut table = self.table.write();
         let mut previous = std::mem::take(&mut table.levels);
         for level in &levels {
-            let (name, settings) = (object::name(level), Settings::new(&level["spec"], SERVER_SEATS, shares));
+            let (name, settings) = (object::name(level), Settings::new(&level["spec"], self.limits.seats(), shares));
             let kept = previous.remove(name).inspect(|kept| kept.configure(settings));
             let level = kept.unwrap_or_else(|| PriorityLevel::new(name, settings, Arc::clone(&self.metrics)));
             table.levels.insert(name.to_owned(), level);
@@ -137,9 +151,10 @@ impl FlowControl {
     fn redistribute(&self) {
         let levels = self.levels();
         let claims: Vec<_> = levels.iter().map(|level| level.end_period()).collect();
-        for (level, limit) in levels.iter().zip(borrowing::limits(SERVER_SEATS, &claims)) {
+        for (level, limit) in levels.iter().zip(borrowing::limits(self.limits.seats(), &claims)) {
             level.set_limit(limit);
         }
+        self.metrics.set_memory(self.memory.shared_bytes(), self.limits.request_memory);
     }
 }
 

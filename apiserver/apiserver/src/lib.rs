@@ -15,7 +15,7 @@
 //! - Generic code never matches on the name of a kind or resource. Special cases are properties of the kind,
 //!   or entries in the `resources` table, which is keyed by group and resource.
 //! - The server owns all its tasks and waits for them on shutdown.
-//! - Connections, in-flight requests, body sizes and the memory of each user's requests are bounded.
+//! - Connections, in-flight requests, and the memory and CPU time of each tenant are bounded by [`Limits`].
 //!
 //! # Out of scope
 //! Raft, files and store internals: the server uses only `store_api::StoreHandle`.
@@ -61,6 +61,7 @@ mod zpages;
 pub use aggregator::FrontProxy;
 pub use audit::{AuditPolicy, AuditPolicyError, AuditSink};
 pub use extension::{Extension, ExtensionHandler};
+pub use flow_control::{Limits, LimitsError};
 pub use listener::TlsConfig;
 pub use metrics::MetricsSource;
 pub use node_proxy::{NodeAddress, NodeDialer};

@@ -4,6 +4,7 @@
 pub(crate) mod delivery;
 pub(crate) mod encode;
 pub(crate) mod encoding_cache;
+pub(crate) mod items;
 mod protobuf;
 mod yaml;
 
@@ -47,7 +48,8 @@ fn streamed_list(
     response
 }
 
-fn is_streamed_list(response: &Response<Body>) -> bool {
+/// Returns whether `response` is a list that is encoded as it is read.
+pub(crate) fn is_streamed_list(response: &Response<Body>) -> bool {
     response.extensions().get::<StreamedList>().is_some()
 }
 

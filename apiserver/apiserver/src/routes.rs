@@ -109,7 +109,7 @@ async fn extension(handler: Arc<dyn ExtensionHandler>, request: Request<Body>) -
     }
     let proposals: Arc<Proposals> = extensions.remove().unwrap_or_default();
     let reply = async {
-        let body = read_body(body).await?;
+        let body = read_body(body, None).await?;
         // The handler may write to the store on its own, so all of it counts as one proposal.
         let proposal = proposals.begin()?;
         let reply = handler.handle(&body).await;

@@ -32,7 +32,7 @@ use crate::egress::Egress;
 use crate::extension::Extension;
 use crate::filters::FilterChain;
 use crate::filters::authentication::Peer;
-use crate::flow_control::FlowControl;
+use crate::flow_control::{FlowControl, Limits, LimitsError};
 use crate::health::Readiness;
 use crate::keyed_semaphore::KeyedSemaphore;
 use crate::listener::{Acceptor, TlsConfig};
@@ -85,6 +85,8 @@ pub struct ApiServerConfig {
     pub audit: Option<Arc<dyn AuditSink>>,
     /// The process's background jobs, which `/readyz` and `/metrics` report. The server adds its own.
     pub health: Health,
+    /// Limits on the resources of requests. [`Limits::api_threads`] is for the caller, which owns the runtime.
+    pub limits: Limits,
     /// Grace period for in-flight requests during [`ApiServer::shutdown`].
     pub drain: Duration,
 }
@@ -104,6 +106,9 @@ pub enum StartError {
     /// The certificate, private key or a client CA is invalid.
     #[error("invalid TLS configuration for the API server")]
     Tls(#[source] rustls::Error),
+    /// The server could not work under its limits.
+    #[error(transparent)]
+    Limits(#[from] LimitsError),
     /// The ServiceAccount signing key is invalid.
     #[error("invalid ServiceAccount signing key")]
     Tokens(#[source] auth::KeyError),
@@ -121,6 +126,7 @@ impl ApiServer {
     /// Binds the listeners and starts serving immediately. `/readyz` succeeds once the store has a quorum and
     /// the bootstrap objects exist.
     pub async fn start(config: ApiServerConfig) -> Result<ApiServer, StartError> {
+        config.limits.validate()?;
         let tls = config.tls.into_rustls().map_err(StartError::Tls)?;
         let verifier = config.tokens.verifier().map_err(StartError::Tokens)?;
         let mut listeners = Vec::new();
@@ -160,7 +166,7 @@ impl ApiServer {
             egress,
             tokens: config.tokens,
             lookup,
-            flow_control: FlowControl::new(Arc::clone(&metrics.flow_control)),
+            flow_control: FlowControl::new(config.limits, Arc::clone(&metrics.flow_control)),
             metrics,
             openapi_v2: OpenApiV2::default(),
             openapi_v3: OpenApiV3::default(),

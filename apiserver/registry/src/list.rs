@@ -76,21 +76,16 @@ impl Registry {
         }
         let prefix = keys::collection_prefix(&kind.storage_resource(), namespace_of(kind, namespace));
         let mut range = selection.range().clone();
-        let mut pinned = None;
+        let mut pinned = if let ReadAt::Exact(revision) = options.at { Some(revision) } else { None };
         match &token {
             Some(token) => {
-                pinned = token.revision;
+                pinned = token.revision.or(pinned);
                 range.start = range.start.max(Bytes::from(format!("{prefix}{}", token.start)));
                 // Another member may have served the previous page, so wait until this one has applied its
                 // revision.
                 self.barrier(pinned.map_or(ReadAt::Newest, ReadAt::Exact)).await?;
             }
-            None => {
-                self.barrier(options.at).await?;
-                if let ReadAt::Exact(revision) = options.at {
-                    pinned = Some(revision);
-                }
-            }
+            None => self.barrier(options.at).await?,
         }
         if let Some(revision) = pinned {
             self.check_same_namespace(namespace_of(kind, namespace), revision)?;

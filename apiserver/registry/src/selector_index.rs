@@ -38,6 +38,8 @@ use crate::{keys, store_errors};
 const IDLE_PERIOD: Duration = Duration::from_secs(300);
 /// Maximum time that a request waits for an index, or an index for the store's disk.
 const WAIT_MAX: Duration = Duration::from_secs(20);
+/// Size of an object above which processing it ends the task's time slice.
+const LARGE_OBJECT_BYTES: usize = 16 * 1024;
 /// Maximum number of revisions by which the log of a new index is extended into the past.
 const BACKFILL_REVISIONS_MAX: u64 = 100_000;
 /// Maximum time that a watch waits for another to extend the log.
@@ -152,13 +154,13 @@ impl SelectorIndex {
         let reached = self.reach(revision.unwrap_or_else(|| self.store.revision())).await?;
         let revision = revision.unwrap_or(reached);
         let terms = self.state.lock().table.as_ref()?.narrowest_terms(selection);
-        let (mut kvs, mut pacer) = (Vec::new(), Pacer::default());
+        let mut kvs = Vec::new();
         loop {
             let batch =
                 self.state.lock().table.as_ref()?.select(selection, terms.as_deref(), &range, revision)?;
             for (key, modified) in batch.selected {
                 let kv = self.read(&key, modified, revision).await?;
-                pacer.count(kv.value.len()).await;
+                cooperate(&kv).await;
                 kvs.push(kv);
                 if kvs.len() as u64 == limit {
                     range.start = keys::successor(&key);
@@ -232,17 +234,17 @@ impl SelectorIndex {
     async fn read_log(&self, after: Revision, last: Revision) -> Option<ChangeLog> {
         let mut source = self.watch_store(self.range(), after).ok()?;
         source.request_progress();
-        let (mut log, mut pacer, mut reached) = (ChangeLog::new(after), Pacer::default(), after);
+        let (mut log, mut reached) = (ChangeLog::new(after), after);
         while reached < last {
             let (revision, events) = unpack(source.next().await.ok()?);
             reached = revision;
             for event in events.iter().filter(|_| revision <= last) {
                 let before = match &event.prev {
-                    Some(prev) => Some(self.entry(prev, &mut pacer).await.ok()?),
+                    Some(prev) => Some(self.entry(prev).await.ok()?),
                     None if event.is_create() => None,
                     None => return None,
                 };
-                let after = self.entry_after(event, &mut pacer).await.ok()?;
+                let after = self.entry_after(event).await.ok()?;
                 log.push(Change { revision, key: (*event.kv.key).into(), before, after });
             }
         }
@@ -296,7 +298,7 @@ impl SelectorIndex {
     /// Builds the table and applies the store's changes to it.
     async fn maintain(&self, task: Task) {
         let mut follower = follow(&self.store, vec![self.prefix.clone()], task);
-        let (mut building, mut pacer) = (None, Pacer::default());
+        let mut building = None;
         loop {
             let item = tokio::select! {
                 biased;
@@ -309,9 +311,9 @@ impl SelectorIndex {
             let applied = match item {
                 Followed::Page { revision, kvs, is_last } => {
                     let table = building.take().unwrap_or_else(|| Table::new(revision));
-                    self.load(table, &kvs, is_last, &mut pacer).await.map(|unfinished| building = unfinished)
+                    self.load(table, &kvs, is_last).await.map(|unfinished| building = unfinished)
                 }
-                Followed::Changes { revision, events } => self.update(revision, &events, &mut pacer).await,
+                Followed::Changes { revision, events } => self.update(revision, &events).await,
                 Followed::Interrupted => {
                     building = None;
                     self.discard();
@@ -331,10 +333,9 @@ impl SelectorIndex {
         mut table: Table,
         kvs: &[Arc<KeyValue>],
         is_last: bool,
-        pacer: &mut Pacer,
     ) -> Result<Option<Table>, ApiError> {
         for kv in kvs {
-            table.set(kv.mod_revision, &kv.key, Some(self.entry(kv, pacer).await?));
+            table.set(kv.mod_revision, &kv.key, Some(self.entry(kv).await?));
         }
         if !is_last {
             return Ok(Some(table));
@@ -345,10 +346,10 @@ impl SelectorIndex {
         Ok(None)
     }
 
-    async fn update(&self, revision: Revision, events: &[Event], pacer: &mut Pacer) -> Result<(), ApiError> {
+    async fn update(&self, revision: Revision, events: &[Event]) -> Result<(), ApiError> {
         let mut entries = Vec::with_capacity(events.len());
         for event in events {
-            entries.push((&event.kv.key, self.entry_after(event, pacer).await?));
+            entries.push((&event.kv.key, self.entry_after(event).await?));
         }
         self.apply(revision, entries);
         Ok(())
@@ -367,14 +368,14 @@ impl SelectorIndex {
         self.status.send_replace(Status::Ready(revision));
     }
 
-    async fn entry(&self, kv: &KeyValue, pacer: &mut Pacer) -> Result<Entry, ApiError> {
-        pacer.count(kv.value.len()).await;
+    async fn entry(&self, kv: &KeyValue) -> Result<Entry, ApiError> {
+        cooperate(kv).await;
         Ok(Entry { revision: kv.mod_revision, attributes: SelectorAttributes::of(&self.kind, kv).await? })
     }
 
-    async fn entry_after(&self, event: &Event, pacer: &mut Pacer) -> Result<Option<Entry>, ApiError> {
+    async fn entry_after(&self, event: &Event) -> Result<Option<Entry>, ApiError> {
         match event.kind {
-            EventKind::Put => self.entry(&event.kv, pacer).await.map(Some),
+            EventKind::Put => self.entry(&event.kv).await.map(Some),
             EventKind::Delete => Ok(None),
         }
     }
@@ -426,21 +427,10 @@ impl Drop for Subscription {
     }
 }
 
-/// Yields to the runtime after every few milliseconds of work on objects.
-#[derive(Default)]
-struct Pacer {
-    bytes: usize,
-}
-
-impl Pacer {
-    const BYTES_PER_OBJECT: usize = 1024;
-    const BYTES_PER_TURN: usize = 256 * 1024;
-
-    async fn count(&mut self, object_bytes: usize) {
-        self.bytes += Pacer::BYTES_PER_OBJECT + object_bytes;
-        if self.bytes >= Pacer::BYTES_PER_TURN {
-            self.bytes = 0;
-            tokio::task::yield_now().await;
-        }
+/// Lets other tasks run between objects. Tokio's budget does so after 128, which is too many of the large ones.
+async fn cooperate(kv: &KeyValue) {
+    if kv.value.len() > LARGE_OBJECT_BYTES {
+        tokio::task::yield_now().await;
     }
+    tokio::task::coop::consume_budget().await;
 }

@@ -152,10 +152,17 @@ impl ApiWatch {
         }
     }
 
-    /// Returns the memory of the initial objects that the watch still holds. The store shares it only until they
-    /// are overwritten.
-    pub fn initial_bytes(&self) -> usize {
-        self.initial.as_slice().iter().map(|kv| size_of::<KeyValue>() + kv.key.len() + kv.value.len()).sum()
+    /// Returns the memory of each initial object that the watch still holds. The store shares it only until the
+    /// object is overwritten.
+    pub fn initial_sizes(&self) -> impl Iterator<Item = usize> {
+        self.initial.as_slice().iter().map(|kv| size_of::<KeyValue>() + kv.key.len() + kv.value.len())
+    }
+
+    /// Drops the initial objects of a watch that has not returned an event yet, and returns the revision at which
+    /// the caller can list them instead.
+    pub fn skip_initial(&mut self) -> Revision {
+        self.initial = std::vec::IntoIter::default();
+        self.progress
     }
 
     /// Returns the next event, or `None` when the watch times out. An error ends the watch.

@@ -12,6 +12,7 @@ mod cache;
 pub mod health;
 pub mod process;
 mod tasks;
+pub mod host;
 
 pub use backoff::Backoff;
 pub use blocking::{BlockingError, BlockingQueue};

@@ -163,6 +163,7 @@ fn config(store: &Store) -> Result<ApiServerConfig> {
         front_proxy: None,
         audit: None,
         health: Default::default(),
+        limits: apiserver::Limits::for_host(component_base::host::Host::detect()),
         drain: Duration::ZERO,
     })
 }

@@ -80,6 +80,7 @@ impl WebhookConverter {
         });
         review["request"]["objects"] = Value::Array(objects);
         let body = review.to_string().into_bytes();
+        drop(review);
         let reply = self.client.post_json(&self.config, body, TIMEOUT).await?;
         let (mut reply, _) = apimachinery::decode::from_slice(&reply)?;
         // Only v1 requires the response to identify its request.

@@ -2,21 +2,30 @@
 //! `k8s.io/apiserver/pkg/admission/plugin/cel`.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use admission::AdmissionRequest;
-use apimachinery::ApiError;
+use apimachinery::{ApiError, interrupt};
 use auth::{Attributes, ResourceTarget, Target, UserInfo};
 use cel::{AccessCheck, Bindings, Decision, Principal};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::runtime::Handle;
 
 use super::context::AdmissionContext;
 use super::matching::Match;
 use crate::authorizer::ServerAuthorizer;
+use crate::flow_control::Account;
 
-/// Owns its values, so that it can move to a blocking thread. It must be used on one, because an authorization
-/// check may wait for a webhook.
+/// The duration of an evaluation after which the request gives up its turn in the CPU pool.
+const LONG_EVALUATION: Duration = Duration::from_millis(1);
+
+/// A call of `authorizer` in an expression.
+type Question = (Principal, AccessCheck);
+
+/// The values of the variables for one request.
 pub(super) struct Activation {
     request: Value,
     object: Value,
@@ -25,6 +34,10 @@ pub(super) struct Activation {
     now: Timestamp,
     principal: Principal,
     resource: AccessCheck,
+    /// The decisions for which an authorization webhook had to be called.
+    decided: Vec<(Question, Decision)>,
+    /// The first question of the current evaluation that waits for a webhook.
+    undecided: Mutex<Option<(Question, BoxFuture<'static, Decision>)>>,
 }
 
 impl Activation {
@@ -50,7 +63,33 @@ impl Activation {
                 name: request.name.clone(),
                 ..AccessCheck::default()
             },
+            decided: Vec::new(),
+            undecided: Mutex::default(),
         })
+    }
+
+    /// Calls `work`, which evaluates expressions and has no side effects, in the CPU pool.
+    ///
+    /// An evaluation cannot wait, so if it asks a question that needs an authorization webhook, its result is
+    /// discarded and it is repeated once the webhook has responded.
+    pub(super) async fn evaluate<T>(
+        mut self,
+        account: &Account,
+        work: impl Fn(&Activation) -> T,
+    ) -> Result<T, ApiError> {
+        account.offload().await;
+        loop {
+            let started = Instant::now();
+            let result = work(&self);
+            // An interrupted evaluation has failed, and `failurePolicy: Ignore` must not turn that into consent.
+            interrupt::check()?;
+            if started.elapsed() > LONG_EVALUATION {
+                tokio::task::yield_now().await;
+            }
+            let Some((question, decision)) = self.undecided.get_mut().take() else { return Ok(result) };
+            account.enter_webhook()?;
+            self.decided.push((question, decision.await));
+        }
     }
 
     /// Returns the object in the matched version, or null.
@@ -70,20 +109,35 @@ impl Activation {
 
 impl cel::Authorizer for Activation {
     fn authorize(&self, principal: &Principal, check: &AccessCheck) -> Decision {
-        let Principal { name, uid, groups, extra } = principal.clone();
-        let resource = ResourceTarget {
-            group: &check.group,
-            version: "*",
-            resource: &check.resource,
-            subresource: &check.subresource,
-            namespace: &check.namespace,
-            name: &check.name,
-            field_selector: &check.field_selector,
-        };
-        let target = check.path.as_deref().map_or(Target::Resource(resource), Target::Path);
-        let attributes =
-            Attributes { user: &UserInfo { name, uid, groups, extra }, verb: &check.verb, target };
-        let decision = Handle::current().block_on(self.authorizer.authorize(&attributes, self.now));
-        Decision { allowed: decision.allowed(), reason: decision.reason().to_owned(), error: None }
+        let question = (principal.clone(), check.clone());
+        if let Some((_, decision)) = self.decided.iter().find(|(decided, _)| *decided == question) {
+            return decision.clone();
+        }
+        let mut undecided = self.undecided.lock();
+        if undecided.is_none() {
+            let mut decision = decide(Arc::clone(&self.authorizer), question.clone(), self.now).boxed();
+            if let Some(decision) = (&mut decision).now_or_never() {
+                return decision;
+            }
+            *undecided = Some((question, decision));
+        }
+        Decision::default()
     }
+}
+
+async fn decide(authorizer: Arc<ServerAuthorizer>, (principal, check): Question, now: Timestamp) -> Decision {
+    let Principal { name, uid, groups, extra } = principal;
+    let resource = ResourceTarget {
+        group: &check.group,
+        version: "*",
+        resource: &check.resource,
+        subresource: &check.subresource,
+        namespace: &check.namespace,
+        name: &check.name,
+        field_selector: &check.field_selector,
+    };
+    let target = check.path.as_deref().map_or(Target::Resource(resource), Target::Path);
+    let attributes = Attributes { user: &UserInfo { name, uid, groups, extra }, verb: &check.verb, target };
+    let decision = authorizer.authorize(&attributes, now).await;
+    Decision { allowed: decision.allowed(), reason: decision.reason().to_owned(), error: None }
 }

@@ -16,7 +16,6 @@ use async_trait::async_trait;
 use kinds::PolicyExpressions;
 use serde_json::Value;
 
-use self::evaluation::Evaluations;
 pub(super) use self::params::authorize as authorize_params;
 pub(crate) use self::type_checking::run as check_types;
 use super::GROUP;
@@ -179,7 +178,6 @@ fn denial(request: &AdmissionRequest, message: &str) -> ApiError {
 pub(super) struct Policies {
     mutating: Source,
     validating: Source,
-    evaluations: Evaluations,
 }
 
 impl Policies {
@@ -187,7 +185,6 @@ impl Policies {
         Policies {
             mutating: Source::new(MUTATING_POLICIES, "mutatingadmissionpolicybindings"),
             validating: Source::new(VALIDATING_POLICIES, "validatingadmissionpolicybindings"),
-            evaluations: Evaluations::new(),
         }
     }
 }
@@ -206,7 +203,7 @@ impl DynamicPlugin for Policies {
         for selected in self.mutating.select(context, request).await? {
             let invocation = selected
                 .map_err(|it| mutating::denial(request, &it.policy, it.binding.as_deref(), &it.message))?;
-            mutating::invoke(&self.evaluations, context, request, &invocation, reinvocation).await?;
+            mutating::invoke(context, request, &invocation, reinvocation).await?;
         }
         Ok(())
     }
@@ -217,6 +214,6 @@ impl DynamicPlugin for Policies {
         request: &AdmissionRequest,
     ) -> Result<(), ApiError> {
         let selected = self.validating.select(context, request).await?;
-        validating::dispatch(&self.evaluations, context, request, selected).await
+        validating::dispatch(context, request, selected).await
     }
 }

@@ -17,10 +17,10 @@ use tokio::time::Instant;
 use super::activation::Activation;
 use super::configuration::ConfigurationCache;
 use super::context::{AdmissionContext, DynamicPlugin};
-use super::cost_limit::CostLimiter;
 use super::matching::{Match, Matcher};
 use super::reinvocation::Reinvocation;
-use super::{GROUP, match_conditions, review};
+use super::review::{self, CallError};
+use super::{GROUP, expression};
 use crate::metrics::admission::WebhookCall;
 use crate::webhook_client::WebhookConfig;
 
@@ -31,7 +31,6 @@ const CONCURRENT_CALLS_MAX: usize = 32;
 pub(super) struct Webhooks {
     mutating: ConfigurationCache<Vec<Webhook>>,
     validating: ConfigurationCache<Vec<Webhook>>,
-    limiter: CostLimiter,
 }
 
 struct Webhook {
@@ -40,7 +39,7 @@ struct Webhook {
     name: String,
     configuration: String,
     matcher: Matcher,
-    conditions: Arc<[Expression]>,
+    conditions: Vec<Expression>,
     client: WebhookConfig,
     review_version: String,
     timeout: Duration,
@@ -53,7 +52,6 @@ impl Webhooks {
         Webhooks {
             mutating: ConfigurationCache::new(GROUP, "mutatingwebhookconfigurations", compile),
             validating: ConfigurationCache::new(GROUP, "validatingwebhookconfigurations", compile),
-            limiter: CostLimiter::new(),
         }
     }
 }
@@ -67,7 +65,7 @@ fn compile(configuration: &Value) -> Vec<Webhook> {
             name: webhook["name"].as_str().unwrap_or_default().to_owned(),
             configuration: object::name(configuration).to_owned(),
             matcher: Matcher::new(webhook, Some(&webhook["rules"])),
-            conditions: Expression::of_webhook(webhook).into(),
+            conditions: Expression::of_webhook(webhook),
             client: WebhookConfig::from_client_config(&webhook["clientConfig"]),
             review_version: format!("admission.k8s.io/{version}"),
             timeout: Duration::from_secs(webhook["timeoutSeconds"].as_u64().unwrap_or(10)),
@@ -91,7 +89,8 @@ impl DynamicPlugin for Webhooks {
             if !reinvocation.should_invoke(&webhook.id) {
                 continue;
             }
-            let Some(found) = webhook.select(context, request, &self.limiter).await? else { continue };
+            let Some(found) = webhook.select(context, request).await? else { continue };
+            context.call.account.enter_webhook()?;
             let key =
                 format!("mutation.webhook.admission.k8s.io/round_{}_index_{index}", reinvocation.round());
             let changed = webhook.mutate(context, request, &found, &key).await;
@@ -112,7 +111,8 @@ impl DynamicPlugin for Webhooks {
         let configurations = self.validating.current(context.server.registry).await?;
         let mut calls = Vec::new();
         for webhook in flatten(&configurations) {
-            let Some(found) = webhook.select(context, request, &self.limiter).await? else { continue };
+            let Some(found) = webhook.select(context, request).await? else { continue };
+            context.call.account.enter_webhook()?;
             let key = format!("validating.webhook.admission.k8s.io/round_0_index_{}", calls.len());
             calls.push(async move {
                 webhook.call(context, &found.review(request).await?, false, &key).await.map(drop)
@@ -136,21 +136,17 @@ impl Webhook {
         &self,
         context: &AdmissionContext<'_>,
         request: &AdmissionRequest,
-        limiter: &CostLimiter,
     ) -> Result<Option<Match>, ApiError> {
         let Some(found) = self.matcher.matches(context, request).await? else { return Ok(None) };
         if self.conditions.is_empty() {
             return Ok(Some(found));
         }
-        let (activation, conditions) =
-            (Activation::new(context, request, &found).await?, Arc::clone(&self.conditions));
-        match limiter
-            .run(move |meter| match_conditions::hold(&conditions, &activation.bindings(), meter))
-            .await?
-        {
+        let activation = Activation::new(context, request, &found).await?;
+        let all_hold = |activation: &Activation| expression::all_hold(&self.conditions, &activation.bindings());
+        match activation.evaluate(&context.call.account, all_hold).await? {
             Ok(holds) => Ok(holds.then_some(found)),
             Err(_) if self.fails_open => Ok(None),
-            Err(reason) => Err(ApiError::forbidden(&request.group_resource(), &request.name, reason)),
+            Err(failure) => Err(ApiError::forbidden(&request.group_resource(), &request.name, failure.to_string())),
         }
     }
 
@@ -175,12 +171,9 @@ impl Webhook {
                 self.name
             )));
         }
-        let apply = async {
-            let patched =
-                json_patch::apply(&review["object"], &response["patch"]).map_err(ApiError::internal)?;
-            found.accept(context, request, patched).await
-        };
-        context.call.account.run(apimachinery::weight::of(&response["patch"]), apply).await
+        context.call.account.offload_if_large(apimachinery::weight::of(&response["patch"])).await;
+        let patched = json_patch::apply(&review["object"], &response["patch"]).map_err(ApiError::internal)?;
+        found.accept(context, request, patched).await
     }
 
     /// Returns the response of a webhook that allowed the request, or `None` if the call failed open. `key` names
@@ -238,7 +231,7 @@ impl Webhook {
         context: &AdmissionContext<'_>,
         request: &Value,
         is_mutating: bool,
-    ) -> Result<Arc<Value>, review::CallError> {
+    ) -> Result<Arc<Value>, CallError> {
         let uid = context.server.registry.new_uid();
         let body = {
             let mut review = json!({"kind": "AdmissionReview", "apiVersion": self.review_version});
@@ -247,7 +240,7 @@ impl Webhook {
             serde_json::to_vec(&review).expect("invariant: a JSON value serializes")
         };
         let response = context.server.webhook_client.post_json(&self.client, body, self.timeout).await?;
-        let verify = || review::verify(&response, &self.review_version, &uid, is_mutating).map(Arc::new);
-        context.call.account.run(response.len(), async { verify() }).await
+        context.call.account.offload_if_large(response.len()).await;
+        review::verify(&response, &self.review_version, &uid, is_mutating).map(Arc::new)
     }
 }

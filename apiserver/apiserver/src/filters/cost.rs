@@ -1,100 +1,118 @@
-//! Cost filter: charges a resource request for the bytes that it processes, which are those of its body and of
-//! the stored object that it names. Lists and watches charge for their objects as they find them.
+//! Cost filter: charges a resource request for its body, for the objects that it decodes and for its response.
+//! Lists and watches charge for their objects as they find them. There is no upstream counterpart.
 
 use apimachinery::ApiError;
 use axum::body::Body;
-use http::{Request, Response};
+use bytes::Bytes;
+use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
+use kinds::Conversion;
 
-use crate::flow_control::{Account, Pool, Reservation};
+use crate::backends::Backends;
+use crate::flow_control::{CONNECTION_BYTES, Charge, Purpose};
 use crate::request::body::{BODY_BYTES_MAX, read_body};
 use crate::request::call::ApiCall;
-use crate::request::info::RequestInfo;
 use crate::request::negotiate::Format;
-use crate::response::HandlerResult;
+use crate::response::{self, HandlerResult};
 use crate::state::ServerState;
 
-/// Estimated memory for each byte that is decoded, including the copies that a write makes.
-const MEMORY_PER_BYTE: usize = 128;
-/// Estimated memory of a `deletecollection`, which decodes several objects of unknown size at a time.
-const DELETE_COLLECTION_BYTES: usize = 16 * 1024 * 1024;
-/// Estimated memory of the list that it returns.
-const DELETED_LIST_BYTES: usize = 4 * 1024 * 1024;
-/// Estimated memory of an idle watch, and of a stream that has a connection to another server.
+/// The memory that a write needs for each byte of text in its object, which is the least for any content. It is
+/// charged before decoding, and corrected once the object can be weighed.
+const MEMORY_PER_BYTE: usize = 16;
+/// The bytes that a `deletecollection` is assumed to decode at a time, since its objects are not known yet.
+const DELETE_COLLECTION_BYTES: usize = 1024 * 1024;
+/// Estimated memory of an idle watch.
 const WATCH_BYTES: usize = 10 * 1024;
-const PROXIED_BYTES: usize = 128 * 1024;
 /// Estimated memory for each byte of the query of a stream, which keeps its selectors in parsed form.
 const MEMORY_PER_QUERY_BYTE: usize = 32;
 
-/// Reads the body, reserves memory and runs `handler` where it cannot block other requests.
-pub(super) async fn charged<F: Future<Output = HandlerResult>>(
+/// Serves a resource request whose body, unless it is long-running, has been [received](receive). If the handler
+/// runs out of memory, it is run again once the memory is there. It must be called within `Account::run`.
+pub(super) async fn serve(
     server: &ServerState,
+    backends: &Backends,
     call: &ApiCall,
-    mut request: Request<Body>,
-    handler: impl FnOnce(Request<Body>) -> F,
+    request: Request<Body>,
 ) -> HandlerResult {
-    let (info, account) = (&call.info, &call.account);
-    if info.is_long_running() {
-        return account.run_metered(0, handler(request)).await;
+    if call.info.is_long_running() {
+        return backends.serve(server, call, request).await;
     }
-    let (body_bytes, _body_memory) =
-        if info.is_mutating() { buffer(account, request.body_mut()).await? } else { Default::default() };
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let (mut parts, body) = request.into_parts();
+    let body = if call.info.is_mutating() { read_body(body, None).await? } else { Bytes::new() };
+    loop {
+        let result = match prepare(server, call, body.len()).await {
+            Ok(()) => backends.serve(server, call, Request::from_parts(parts, Body::from(body.clone()))).await,
+            Err(error) => Err(error),
+        };
+        let is_rejected = match &result {
+            Ok(response) => response.status() == StatusCode::TOO_MANY_REQUESTS,
+            Err(error) => error.code == 429,
+        };
+        if !is_rejected || !call.account.wait_for_shortfall().await? {
+            let response = result?;
+            let is_complete = !response::is_streamed_list(&response);
+            call.account.finish_handler(is_complete.then(|| response::length(&response)));
+            return Ok(response);
+        }
+        parts = Request::new(()).into_parts().0;
+        parts.method = method.clone();
+        parts.uri = uri.clone();
+        parts.headers = call.headers.clone();
+    }
+}
+
+/// Charges what the body and the stored object that the request names are known to need, and moves the request to
+/// the CPU pool if it is known to be expensive.
+async fn prepare(server: &ServerState, call: &ApiCall, body_bytes: usize) -> Result<(), ApiError> {
+    let (info, account) = (&call.info, &call.account);
     let kind = call.catalog.resource(&info.group, &info.version, &info.resource);
-    let is_expensive = matches!(info.verb.as_str(), "create" | "update" | "patch")
-        && kind.is_some_and(|kind| kind.validation_is_expensive());
-    let kind = kind.filter(|_| !info.name.is_empty());
-    let stored_bytes = kind.map_or(0, |kind| server.registry.stored_bytes(kind, &info.namespace, &info.name));
-    let bytes = body_bytes + stored_bytes;
+    let named = if info.name.is_empty() { None } else { kind };
+    let stored_bytes = named.map_or(0, |kind| server.registry.stored_bytes(kind, &info.namespace, &info.name));
+    let bytes = body_bytes.max(stored_bytes);
     let is_copied = !info.is_mutating()
         && info.subresource.is_empty()
-        && kind.is_none_or(|kind| kind.reads_as_stored() && call.protobuf_view(kind).is_none())
+        && named.is_none_or(|kind| kind.reads_as_stored() && call.protobuf_view(kind).is_none())
         && call.format().is_ok_and(|format| format == Format::JSON);
     let decoded_bytes = if is_copied { 0 } else { bytes };
-    let (object_bytes, response_bytes) = match info.verb.as_str() {
-        "deletecollection" => (DELETE_COLLECTION_BYTES, DELETED_LIST_BYTES),
-        _ => (0, bytes),
-    };
-    account.reserve_objects(decoded_bytes * MEMORY_PER_BYTE + object_bytes).await?;
-    // Reserved beforehand, because a write that has taken effect must not be rejected with 429.
-    account.reserve_response(response_bytes).await?;
-    let result =
-        account.run_metered(if is_expensive { usize::MAX } else { decoded_bytes }, handler(request)).await;
-    account.release_objects();
-    result
+    // The response is charged beforehand, because a write that has taken effect must not be rejected.
+    if info.verb == "deletecollection" {
+        account.require(bytes.max(DELETE_COLLECTION_BYTES) * MEMORY_PER_BYTE, DELETE_COLLECTION_BYTES)?;
+    } else {
+        account.require(decoded_bytes * MEMORY_PER_BYTE, bytes)?;
+    }
+    // For the same reason this cannot be left until the webhook is called, which it also is for the response.
+    if kind.is_some_and(|kind| matches!(kind.conversion, Conversion::External(_)) && kind.gvk != kind.storage) {
+        account.enter_webhook()?;
+    }
+    let validates = matches!(info.verb.as_str(), "create" | "update" | "patch");
+    if validates && kind.is_some_and(|kind| kind.validation_is_expensive()) {
+        account.offload().await;
+    }
+    account.offload_if_large(decoded_bytes).await;
+    Ok(())
 }
 
-/// Reserves memory for a long-running request, or fails with 429. This limits the number of a tenant's streams.
-pub(super) async fn reserve_stream(
-    account: &Account,
-    info: &RequestInfo,
-    is_aggregated: bool,
-    query_bytes: usize,
-) -> Result<Reservation, ApiError> {
-    let base = if info.verb == "watch" && !is_aggregated { WATCH_BYTES } else { PROXIED_BYTES };
-    account.reserve(Pool::Streams, base + query_bytes * MEMORY_PER_QUERY_BYTE).await
+/// Reads `body` into memory that is charged as it arrives. This precedes the wait for seats, so that a slow sender
+/// holds nothing but the bytes that it has sent.
+pub(super) async fn receive(call: &ApiCall, body: &mut Body) -> Result<(), ApiError> {
+    *body = Body::from(read_body(std::mem::take(body), Some(&call.account)).await?);
+    Ok(())
 }
 
-/// Keeps `memory` reserved until the body of `response` is dropped.
-pub(super) fn holding(response: Response<Body>, memory: Reservation) -> Response<Body> {
+/// Charges the state of a long-running request, which limits the number of a tenant's streams. Room remains for
+/// the largest event, so that those that are open can always make progress.
+pub(super) async fn open_stream(call: &ApiCall, is_aggregated: bool, query_bytes: usize) -> Result<Charge, ApiError> {
+    let base = if call.info.verb == "watch" && !is_aggregated { WATCH_BYTES } else { CONNECTION_BYTES };
+    call.account.charge(Purpose::Stream, base + query_bytes * MEMORY_PER_QUERY_BYTE, BODY_BYTES_MAX).await
+}
+
+/// Keeps `memory` charged until the body of `response` is dropped.
+pub(super) fn holding(response: Response<Body>, memory: Charge) -> Response<Body> {
     // Unlike the other adapters, `map_err` preserves the length of the body.
     let hold = move |error| {
         let _held = &memory;
         error
     };
     response.map(|body| Body::new(body.map_err(hold)))
-}
-
-/// Reads `body` into reserved memory and returns its length.
-pub(super) async fn buffer(account: &Account, body: &mut Body) -> Result<(usize, Reservation), ApiError> {
-    let declared = http_body::Body::size_hint(body).upper().unwrap_or(u64::MAX);
-    let reserved = usize::try_from(declared).unwrap_or(usize::MAX).min(BODY_BYTES_MAX);
-    let mut memory = account.reserve(Pool::Bodies, reserved).await?;
-    let bytes = read_body(std::mem::take(body)).await?;
-    let length = bytes.len();
-    if length < reserved {
-        drop(memory);
-        memory = account.reserve(Pool::Bodies, length).await?;
-    }
-    *body = Body::from(bytes);
-    Ok((length, memory))
 }

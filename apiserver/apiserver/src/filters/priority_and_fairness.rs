@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use apimachinery::ApiError;
 use auth::UserInfo;
-use axum::body::Body;
 use http::{HeaderMap, HeaderValue};
 use kinds::Catalog;
 use registry::keys;
 use store_api::Range;
 
 use super::fence::FENCED_USERS;
-use super::{cost, timeout};
-use crate::flow_control::{Account, Class, Request, tenant_of};
+use crate::flow_control::{Account, Class, Owner, Request};
+use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
 use crate::request::query::Query;
 use crate::state::ServerState;
@@ -51,45 +50,60 @@ impl Outcome {
     }
 }
 
-/// Opens the account of a request and waits for its seats, or fails with 429.
-pub(super) async fn acquire(
+/// Classifies a request that may take `timeout` and opens its account, or fails with 429.
+pub(super) fn open(
     server: &ServerState,
-    catalog: &Catalog,
     info: &RequestInfo,
     user: &UserInfo,
-    query: &Query,
-    body: &mut Body,
+    timeout: Duration,
     outcome: &mut Outcome,
 ) -> Result<Account, ApiError> {
-    let Class { schema, level, .. } = &*outcome.class.insert(server.flow_control.classify(user, info));
-    let (is_exempt, is_component) = (level.is_exempt(), FENCED_USERS.contains(&user.name.as_str()));
-    let account = server.flow_control.budgets.open(user, is_exempt || is_component);
+    let class = outcome.class.insert(server.flow_control.classify(user, info));
+    let is_exempt = class.level.is_exempt() || is_component(user) || auth::is_open_to_anonymous(&info.path);
+    let account = Account::open(&server.flow_control, Owner::of(user), is_exempt, timeout);
+    outcome.is_terminated = account.is_err();
+    account
+}
+
+/// Waits at most `limit` for the seats of a request whose account is [open], or fails with 429.
+pub(super) async fn acquire(
+    server: &ServerState,
+    call: &ApiCall,
+    limit: Duration,
+    outcome: &mut Outcome,
+) -> Result<(), ApiError> {
+    let ApiCall { info, user, account, .. } = call;
     if !takes_seats(info) {
-        return Ok(account);
+        return Ok(());
     }
+    let Class { schema, level, .. } = outcome.class.as_ref().expect("invariant: `open` has classified the request");
     let distinguisher = schema.distinguisher(user, info).to_owned();
-    // These act on behalf of all tenants, so one tenant's slow webhook must not take all their seats.
-    let is_shared =
-        is_component || user.service_account_name().is_some_and(|(found, _)| found == "kube-system");
-    let tenant = if is_shared { format!("{} for {distinguisher}", tenant_of(user)) } else { tenant_of(user) };
-    let bytes = if is_exempt { 0 } else { listed_bytes(server, catalog, info, query).unwrap_or(0) };
+    let mut tenant = Arc::clone(&account.owner.tenant);
+    // These act on behalf of all tenants, so the work that one tenant causes must not take all their seats.
+    if is_component(user) || user.service_account_name().is_some_and(|(found, _)| found == "kube-system") {
+        tenant = format!("{tenant} for {distinguisher}").into();
+    }
+    let bytes =
+        if level.is_exempt() { 0 } else { listed_bytes(server, &call.catalog, info, &call.query).unwrap_or(0) };
     let request = Request {
         schema: Arc::clone(&schema.name),
         distinguisher,
-        tenant: tenant.into(),
+        tenant,
+        user: Arc::clone(&account.owner.user),
         seats: bytes.div_ceil(BYTES_PER_SEAT).clamp(1, level.request_seats_max().min(LIST_SEATS_MAX)),
         arrived: server.registry.now(),
     };
-    let wait_limit = timeout::request_timeout(query).unwrap_or(timeout::REQUEST_TIMEOUT) / 4;
     outcome.is_terminated = true;
     let mut ticket = level.enqueue(request, info.is_mutating())?;
-    // An unread body would use up the HTTP/2 window that the executing requests on its connection need.
-    let is_buffered = ticket.is_waiting() && info.is_mutating();
-    let _body_memory = if is_buffered { Some(cost::buffer(&account, body).await?) } else { None };
-    outcome.waited = ticket.wait(wait_limit).await?;
+    outcome.waited = ticket.wait(limit).await?;
     outcome.is_terminated = false;
     account.hold_seats(ticket);
-    Ok(account)
+    Ok(())
+}
+
+/// Returns whether `user` is the scheduler or the controllers.
+fn is_component(user: &UserInfo) -> bool {
+    FENCED_USERS.contains(&user.name.as_str())
 }
 
 /// Of the long-running requests only watches take seats, while they start. Neither do the paths that need no

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::borrowing::Claim;
+use super::owner::too_many_requests;
 use super::queue_set::{Position, QueueSet, Queuing, Rejection, Request};
 use crate::metrics::flow_control::{FlowControlMetrics, FlowMetrics};
 
@@ -229,7 +230,16 @@ impl Ticket {
 
     fn reject(&mut self, rejection: Rejection) -> ApiError {
         self.rejection = Some(rejection);
-        ApiError::too_many_requests("Too many requests, please try again later.", 1)
+        let (level, limit) = (&self.level.name, self.level.state.lock().set.limit.unwrap_or(0));
+        let problem = match rejection {
+            Rejection::ConcurrencyLimit => "has none for this request, and does not queue",
+            Rejection::QueueFull => "has a full queue",
+            Rejection::TimeOut | Rejection::Cancelled => "had none for this request in time",
+        };
+        too_many_requests(format_args!(
+            "the priority level {level}, with {limit} seats, {problem}; see its PriorityLevelConfiguration and \
+             --max-requests-inflight"
+        ))
     }
 }
 

@@ -1,8 +1,8 @@
 //! The queues and seats of one priority level: shuffle sharding and start-time fair queuing. The upstream
 //! counterpart is `flowcontrol/fairqueuing/queueset`. Nothing here waits or reads a clock.
 //!
-//! A tenant takes at most three quarters of the seats that the others leave, and a queue that other tenants have
-//! filled still accepts its first request.
+//! A tenant takes at most three quarters of the seats that the others leave, and half of the rest for users of its
+//! that hold none. A queue that other tenants have filled still accepts its first request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,6 +14,8 @@ use jiff::Timestamp;
 const ESTIMATED_SECONDS: f64 = 0.003;
 /// A tenant may hold this many seats for each one that stays free.
 const SEATS_PER_FREE_SEAT: u64 = 3;
+/// The same for the first request of a user, so that one slow client does not stall the others of its namespace.
+const SEATS_PER_FREE_SEAT_FIRST: u64 = 7;
 
 /// The queuing parameters of a priority level.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +31,7 @@ pub(crate) struct Request {
     pub(crate) schema: Arc<str>,
     pub(crate) distinguisher: String,
     pub(crate) tenant: Arc<str>,
+    pub(crate) user: Arc<str>,
     pub(crate) seats: u64,
     pub(crate) arrived: Timestamp,
 }
@@ -75,6 +78,8 @@ pub(super) struct QueueSet {
     /// The seats of all waiting and executing requests.
     pub(super) demand: u64,
     tenants: HashMap<Arc<str>, Usage>,
+    /// The number of executing requests of each user that has any.
+    users: HashMap<Arc<str>, usize>,
     virtual_time: f64,
     next_id: u64,
 }
@@ -128,6 +133,7 @@ impl QueueSet {
         queue.served = self.virtual_time + request.seats as f64 * ESTIMATED_SECONDS;
         let usage = self.tenants.get_mut(&request.tenant)?;
         *usage = Usage { seats: usage.seats + request.seats, waiting: usage.waiting - 1 };
+        *self.users.entry(Arc::clone(&request.user)).or_default() += 1;
         queue.executing.insert(position.id, request);
         Some(position.id)
     }
@@ -136,12 +142,14 @@ impl QueueSet {
         // No limit is large enough to overflow this, and an exempt level never reaches it.
         let limit = self.limit.unwrap_or(u32::MAX.into());
         // After the limit has shrunk, what a tenant holds beyond its share must not block the others.
-        let share = (limit * SEATS_PER_FREE_SEAT / (SEATS_PER_FREE_SEAT + 1)).max(1);
+        let share = (limit * SEATS_PER_FREE_SEAT_FIRST / (SEATS_PER_FREE_SEAT_FIRST + 1)).max(1);
         let used: u64 = self.tenants.values().map(|usage| usage.seats.min(share)).sum();
         let free = limit.saturating_sub(used);
         let is_within_share = |request: &Request| {
             let held = self.tenants.get(&request.tenant).map_or(0, |usage| usage.seats);
-            held == 0 || held + request.seats <= SEATS_PER_FREE_SEAT * free.saturating_sub(request.seats)
+            let is_first = !self.users.contains_key(&request.user);
+            let per_free_seat = if is_first { SEATS_PER_FREE_SEAT_FIRST } else { SEATS_PER_FREE_SEAT };
+            held == 0 || held + request.seats <= per_free_seat * free.saturating_sub(request.seats)
         };
         let heads = self.queues.iter().filter_map(|(index, queue)| {
             let (id, request) = queue.waiting.iter().find(|(_, request)| is_within_share(request))?;
@@ -164,6 +172,11 @@ impl QueueSet {
         } else {
             usage.seats -= request.seats;
             queue.served += request.seats as f64 * (seconds - ESTIMATED_SECONDS);
+            let executing = self.users.get_mut(&request.user)?;
+            *executing -= 1;
+            if *executing == 0 {
+                self.users.remove(&request.user);
+            }
         }
         self.demand -= request.seats;
         if usage.seats == 0 && usage.waiting == 0 {
@@ -187,6 +200,7 @@ mod tests {
             schema: "schema".into(),
             distinguisher: format!("{tenant}/{flow}"),
             tenant: tenant.into(),
+            user: tenant.into(),
             seats: 1,
             arrived: Timestamp::UNIX_EPOCH,
         })
@@ -213,7 +227,19 @@ mod tests {
             order.push(id);
         }
         assert!(order.len() == 41 && order[..5].contains(&light.id), "{order:?}");
-        assert!(set.queues.is_empty() && set.tenants.is_empty() && set.demand == 0);
+        assert!(set.queues.is_empty() && set.tenants.is_empty() && set.users.is_empty() && set.demand == 0);
+    }
+
+    #[test]
+    fn a_user_that_has_taken_its_tenants_seats_does_not_block_its_neighbors() {
+        let queuing = Some(Queuing { queues: 4, ..QUEUING });
+        let mut set = QueueSet { limit: Some(100), queuing, ..QueueSet::default() };
+        let mut is_dispatched = |user: String| {
+            let request = Request { user: user.into(), ..Arc::into_inner(request("a", 0)).expect("one owner") };
+            set.enqueue(&Arc::new(request)).is_ok() && set.dispatch().is_some()
+        };
+        assert_eq!((0..76).filter(|_| is_dispatched("slow".to_owned())).count(), 75);
+        assert_eq!((0..100).filter(|n| is_dispatched(format!("neighbor {n}"))).count(), 12);
     }
 
     #[test]

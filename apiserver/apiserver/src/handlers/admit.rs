@@ -196,10 +196,10 @@ impl<'a> RequestAdmission<'a> {
     }
 
     /// Moves the object of `change` into a request, and charges for its memory before anything waits with it.
-    async fn take_request(&self, change: &mut Change) -> Result<AdmissionRequest, ApiError> {
+    fn take_request(&self, change: &mut Change) -> Result<AdmissionRequest, ApiError> {
         let object = change.object.take();
-        if let Some(object) = &object {
-            self.resource.call.account.cover_object(object).await?;
+        if let Some(object) = object.as_ref().or(change.old.as_deref()) {
+            self.resource.call.account.require_for(object)?;
         }
         Ok(self.request(change, object))
     }
@@ -259,7 +259,7 @@ impl RequestAdmission<'_> {
 #[async_trait]
 impl AdmissionHook for RequestAdmission<'_> {
     async fn mutate(&self, change: &mut Change) -> Result<(), ApiError> {
-        let mut request = self.take_request(change).await?;
+        let mut request = self.take_request(change)?;
         let server = self.resource.server;
         server.admission.mutate(&mut request, &ServerView(server)).await?;
         let mut reinvocation = Reinvocation::default();
@@ -283,7 +283,7 @@ impl AdmissionHook for RequestAdmission<'_> {
     }
 
     async fn validate(&self, change: &mut Change) -> Result<(), ApiError> {
-        let mut request = self.take_request(change).await?;
+        let mut request = self.take_request(change)?;
         let server = self.resource.server;
         let mut diagnostics = Diagnostics::default();
         let validated = server.admission.validate(&request, &ServerView(server), &mut diagnostics).await;

@@ -20,9 +20,11 @@ pub(crate) async fn body(
     body: Body,
 ) -> Result<Value, ApiError> {
     let encoding = negotiate::body_encoding(&resource.call.headers)?;
-    let bytes = body::read_body(body).await?;
+    let bytes = body::read_body(body, None).await?;
     resource.call.check_options(FieldErrors::new())?;
-    object_from(resource, expected, &bytes, encoding)
+    let object = object_from(resource, expected, &bytes, encoding)?;
+    resource.call.account.require_for(&object)?;
+    Ok(object)
 }
 
 /// Decodes an object from bytes. See [`body`].

@@ -6,7 +6,7 @@ use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path, object};
 use axum::body::Body;
 use http::StatusCode;
 use registry::options::Propagation;
-use registry::{DeleteOptions, Deleted, ListPage};
+use registry::{DeleteOptions, Deleted};
 use serde_json::{Value, json};
 
 use crate::handlers::admit::RequestAdmission;
@@ -15,6 +15,7 @@ use crate::handlers::scope::ResourceRequest;
 use crate::request::{body, negotiate};
 use crate::response::HandlerResult;
 use crate::response::encode::{self, Encoder};
+use crate::response::items::Items;
 
 pub(crate) async fn delete(resource: &ResourceRequest<'_>, body: Body) -> HandlerResult {
     let (server, kind) = (resource.server, resource.kind);
@@ -61,7 +62,9 @@ pub(crate) async fn delete_collection(resource: &ResourceRequest<'_>, body: Body
         .registry
         .delete_collection(&context, kind, resource.namespace(), &list, &options, &admission_hook)
         .await?;
-    encoder.list(&ListPage { items, revision, ..ListPage::default() }).await
+    let bytes = items.iter().map(|item| item.body().len()).sum();
+    resource.call.account.finish_handler(Some(bytes));
+    encoder.list(json!({"resourceVersion": revision.to_string()}), Items::held(items)).await
 }
 
 /// Reads DeleteOptions from the body, or from the query if the body is empty. Returns the parsed options,
@@ -71,7 +74,7 @@ async fn delete_options(
     body: Body,
 ) -> Result<(DeleteOptions, Value, bool), ApiError> {
     let call = resource.call;
-    let bytes = body::read_body(body).await?;
+    let bytes = body::read_body(body, None).await?;
     call.check_options(FieldErrors::new())?;
     let in_body = if bytes.is_empty() {
         None

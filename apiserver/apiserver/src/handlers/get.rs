@@ -5,14 +5,17 @@ use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use http::StatusCode;
 use registry::ListOptions;
 use registry::options::{ReadAt, parse_resource_version, read_at};
+use serde_json::json;
 use store_api::Revision;
 
+use crate::flow_control::Purpose;
 use crate::handlers::history;
 use crate::handlers::scope::ResourceRequest;
 use crate::request::negotiate;
 use crate::request::query::Query;
 use crate::response::HandlerResult;
 use crate::response::encode::Encoder;
+use crate::response::items::{Items, Size};
 
 pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
     if let Some(response) = history::serve(resource).await {
@@ -39,8 +42,29 @@ pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
     negotiate::check_metadata_kind(&resource.call.headers, true)?;
     let options = list_options(&resource.call.query)?;
     let page = resource.server.registry.list(resource.kind, resource.namespace(), &options).await?;
-    encoder.reserve_list(&page).await?;
-    encoder.list(&page).await
+    let mut metadata = json!({"resourceVersion": page.revision.to_string()});
+    if let Some(token) = &page.continue_token {
+        metadata["continue"] = json!(token);
+    }
+    if let Some(remaining) = page.remaining {
+        metadata["remainingItemCount"] = json!(remaining);
+    }
+    // The response keeps its objects alive even if the store drops them.
+    let (account, size) = (&resource.call.account, Size::of(page.items.iter().map(|item| item.body().len())));
+    let items = if size.total <= size.page() {
+        account.require(0, size.total)?;
+        Items::held(page.items)
+    } else if let Some(memory) = account.charge_if_spare(Purpose::Response, size.total) {
+        account.keep(memory);
+        Items::held(page.items)
+    } else {
+        // A page, and its encoding.
+        account.require(0, 2 * size.page())?;
+        let options = ListOptions { at: ReadAt::Exact(page.revision), ..options };
+        drop(page);
+        Items::paged(&resource.server.registry, resource.kind, resource.namespace(), options, size)
+    };
+    encoder.list(metadata, items).await
 }
 
 /// Parses the query parameters of a list.

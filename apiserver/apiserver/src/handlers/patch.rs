@@ -34,8 +34,15 @@ pub(crate) enum Patch {
 impl Patch {
     /// Reads and parses the request body according to its `Content-Type`.
     pub(crate) async fn read(resource: &ResourceRequest<'_>, body: Body) -> Result<Patch, ApiError> {
+        let patch = Patch::parse(resource, body::read_body(body, None).await?)?;
+        let (Patch::Json(value) | Patch::Merge(value) | Patch::Strategic(value) | Patch::Apply { config: value, .. }) =
+            &patch;
+        resource.call.account.require_for(value)?;
+        Ok(patch)
+    }
+
+    fn parse(resource: &ResourceRequest<'_>, bytes: Bytes) -> Result<Patch, ApiError> {
         let media_type = negotiate::content_type(&resource.call.headers);
-        let bytes = body::read_body(body).await?;
         let json = |bytes: &Bytes| -> Result<Value, ApiError> {
             apimachinery::decode::from_slice(bytes)
                 .map(|(value, _)| value)

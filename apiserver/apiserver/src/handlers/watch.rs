@@ -15,17 +15,19 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use jiff::Timestamp;
 use registry::options::{WatchFrom, WatchOptions, parse_resource_version};
 use registry::watch::BOOKMARK_INTERVAL;
-use registry::{ApiWatch, ReadAt, WatchEvent};
+use registry::{ApiWatch, ListOptions, ReadAt, WatchEvent};
 use store_api::Revision;
 use tokio::time::Instant;
 
-use crate::flow_control::{Account, Pool, Reservation};
+use crate::flow_control::{Account, Charge, Purpose};
 use crate::handlers::get;
 use crate::handlers::scope::ResourceRequest;
 use crate::metrics::{GaugeGuard, Metrics};
+use crate::request::body::BODY_BYTES_MAX;
 use crate::request::query::Query;
 use crate::response::HandlerResult;
 use crate::response::encode::{CHUNK_BYTES, Encoder};
+use crate::response::items::{Items, Size};
 
 /// Request header that asks for a bookmark as soon as the store's revision advances. The scheduler and
 /// controllers send it because a new leader lease holder may act only when all its caches, including idle
@@ -38,8 +40,6 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(30);
 const FLUSH_BURST: u32 = 20;
 /// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
-/// The most that one watch reserves for its initial objects, so that a watch on any collection can start beside others.
-const INITIAL_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?
@@ -60,9 +60,7 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
         ));
     }
     let watch = server.registry.watch(resource.kind, resource.namespace(), &options).await?;
-    let account = Arc::clone(&resource.call.account);
-    let initial_bytes = watch.initial_bytes().min(INITIAL_BYTES_MAX);
-    let initial_memory = Some(account.reserve(Pool::Streams, initial_bytes).await?);
+    let source = Source::new(resource, watch, options).await?;
     let (stop, catalog, kind) =
         (server.tasks.stop.clone(), server.registry.catalog().clone(), Arc::clone(resource.kind));
     // Ending the watch makes the client reconnect, and so pick up the kind's new definition or a 404.
@@ -76,7 +74,8 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     };
     let media_type = encoder.stream_media_type();
     let metrics = Arc::clone(&server.metrics);
-    let lines = encode_events(Source { watch, initial_memory }, account, encoder, metrics).take_until(ended);
+    let account = Arc::clone(&resource.call.account);
+    let lines = encode_events(source, account, encoder, metrics).take_until(ended);
     let mut response = Response::new(Body::from_stream(batch(lines)));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
@@ -84,14 +83,39 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     Ok(response)
 }
 
-/// A watch, and the memory that is reserved for its initial objects until it has gone through them.
+/// A watch, and the charge for its initial objects until it has gone through them.
 struct Source {
     watch: ApiWatch,
-    initial_memory: Option<Reservation>,
+    /// The initial objects, if the watch does not hold them.
+    paged: Option<Items>,
+    initial_memory: Option<Charge>,
 }
 
 impl Source {
+    async fn new(
+        resource: &ResourceRequest<'_>,
+        mut watch: ApiWatch,
+        options: WatchOptions,
+    ) -> Result<Source, ApiError> {
+        let (account, size) = (&resource.call.account, Size::of(watch.initial_sizes()));
+        if let Some(memory) = account.charge_if_spare(Purpose::Stream, size.total) {
+            return Ok(Source { watch, paged: None, initial_memory: Some(memory) });
+        }
+        let at = ReadAt::Exact(watch.skip_initial());
+        let options = ListOptions { labels: options.labels, fields: options.fields, at, ..ListOptions::default() };
+        let paged = Items::paged(&resource.server.registry, resource.kind, resource.namespace(), options, size);
+        // The headroom is for the events, without which no watch would get through its page.
+        let memory = account.charge(Purpose::Stream, size.page().min(size.total), BODY_BYTES_MAX).await?;
+        Ok(Source { watch, paged: Some(paged), initial_memory: Some(memory) })
+    }
+
     async fn next(&mut self) -> Option<Result<WatchEvent, ApiError>> {
+        if let Some(items) = &mut self.paged
+            && let Some(item) = items.next().await.transpose()
+        {
+            return Some(item.map(WatchEvent::Added));
+        }
+        self.paged = None;
         if self.initial_memory.is_some()
             && let Some(event) = self.watch.next_ready().await.transpose()
         {
@@ -102,10 +126,10 @@ impl Source {
     }
 }
 
-/// Encoded events, and the memory that is reserved for them until the connection has sent them.
+/// Encoded events, and the charge for them until the connection has sent them.
 struct Chunk {
     bytes: Vec<u8>,
-    memory: Reservation,
+    memory: Charge,
 }
 
 impl Chunk {
@@ -134,19 +158,14 @@ fn encode_events(
     metrics: Arc<Metrics>,
 ) -> impl Stream<Item = Chunk> {
     struct State {
-        account: Arc<Account>,
+        source: Source,
         encoder: Encoder,
         is_first: bool,
         metrics: Arc<Metrics>,
         _running: GaugeGuard,
     }
-    let state =
-        State { account, encoder, is_first: true, _running: GaugeGuard::new(&metrics.watches), metrics };
-    stream::unfold(Some((Box::new(source), state)), |state| async move {
-        let (mut source, mut state) = state?;
-        // Selectors may have to decode any number of objects before one matches.
-        let next = async move { Some((source.next().await?, source)) };
-        let (event, source) = state.account.run_unattended(0, next).await.ok()??;
+    async fn next_line(mut state: Box<State>) -> Option<(Chunk, Option<Box<State>>)> {
+        let event = state.source.next().await?;
         state.metrics.watch_events.inc();
         state.encoder.set_now(Timestamp::now());
         let encoded = match event {
@@ -155,13 +174,19 @@ fn encode_events(
         };
         state.is_first = false;
         match encoded {
-            Ok((bytes, memory)) => Some((Chunk { bytes, memory }, Some((source, state)))),
+            Ok((bytes, memory)) => Some((Chunk { bytes, memory }, Some(state))),
             Err(error) => {
                 let mut bytes = Vec::new();
                 state.encoder.error_event(&error, &mut bytes);
-                Some((Chunk { bytes, memory: Reservation::default() }, None))
+                Some((Chunk { bytes, memory: Charge::default() }, None))
             }
         }
+    }
+    let state = State { source, encoder, is_first: true, _running: GaugeGuard::new(&metrics.watches), metrics };
+    stream::unfold(Some(Box::new(state)), move |state| {
+        let account = Arc::clone(&account);
+        // Selectors may have to decode any number of objects before one matches.
+        async move { account.run(next_line(state?).boxed()).await }
     })
 }
 

@@ -49,8 +49,10 @@ impl Phase {
 /// The metrics of flow control. Their labels are names of objects that only administrators create.
 #[derive(Debug)]
 pub(crate) struct FlowControlMetrics {
-    /// Requests rejected because their tenant had used up its memory.
+    /// Requests rejected for lack of memory, or because their tenant had too many.
     pub(crate) over_budget: Counter,
+    /// The bytes that count against the total memory, and that total.
+    memory: [Gauge; 2],
     waiting: Phase,
     executing: Phase,
     dispatched: Family<Labels, Counter>,
@@ -68,8 +70,13 @@ fn level_labels(level: &str) -> Labels {
 
 impl FlowControlMetrics {
     pub(super) fn new(registry: &mut Registry) -> FlowControlMetrics {
-        let help = "Requests rejected because their tenant had used up its memory";
+        let help = "Requests rejected for lack of memory, or because their tenant had too many";
         let over_budget = registered(registry, "apiserver_rejected_requests", help, Counter::default());
+        let memory = [
+            ("xebec_request_memory_bytes", "Memory that requests hold beyond their tenants' guaranteed parts"),
+            ("xebec_request_memory_limit_bytes", "The value of --request-memory"),
+        ];
+        let memory = memory.map(|(name, help)| registered(registry, name, help, Gauge::default()));
         let waiting = Phase::new(registry, "inqueue", "inqueue");
         let executing = Phase::new(registry, "executing", "inflight");
         let mut counters = |name: &str, help| {
@@ -100,6 +107,7 @@ impl FlowControlMetrics {
         ];
         FlowControlMetrics {
             over_budget,
+            memory,
             waiting,
             executing,
             dispatched,
@@ -109,6 +117,13 @@ impl FlowControlMetrics {
             estimated_seats,
             limits: limits.map(&mut gauges),
             demand: demand.map(&mut gauges),
+        }
+    }
+
+    /// Sets the bytes that count against the total memory, and that total.
+    pub(crate) fn set_memory(&self, held: usize, limit: usize) {
+        for (gauge, bytes) in self.memory.iter().zip([held, limit]) {
+            gauge.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         }
     }
 

@@ -1,36 +1,53 @@
-//! Reading request bodies with size and time limits, and parsing them as JSON, YAML or protobuf.
-
-use std::time::Duration;
+//! Reading request bodies within the size limit, and parsing them as JSON, YAML or protobuf.
 
 use apimachinery::{ApiError, GroupVersionKind, decode};
 use axum::body::Body;
 use bytes::Bytes;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body::Body as _;
+use http_body_util::BodyExt;
 use serde_json::Value;
 
+use crate::flow_control::{Account, Purpose, SMALL_BYTES};
 use crate::request::negotiate::{self, BodyEncoding, Encoding};
 
 /// Maximum size of a request body, the same as upstream's.
 pub(crate) const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Maximum time to receive a request body. Shorter than the request timeout.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Reads a request body of at most [`BODY_BYTES_MAX`] bytes.
-pub(crate) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
-    if http_body::Body::size_hint(&body).lower() > BODY_BYTES_MAX as u64 {
-        return Err(ApiError::request_entity_too_large(BODY_BYTES_MAX));
+/// Reads a request body of at most [`BODY_BYTES_MAX`] bytes. If it is large, it is charged to `account` as it
+/// arrives. The caller applies the timeout.
+pub(crate) async fn read_body(mut body: Body, account: Option<&Account>) -> Result<Bytes, ApiError> {
+    let too_large = || ApiError::request_entity_too_large(BODY_BYTES_MAX);
+    let declared = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+    let length_max = declared.unwrap_or(BODY_BYTES_MAX);
+    if length_max > BODY_BYTES_MAX {
+        return Err(too_large());
     }
-    let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect())
-        .await
-        .map_err(|_| ApiError::timeout("timed out reading the request body", 0))?;
-    match collected {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => {
-            Err(ApiError::request_entity_too_large(BODY_BYTES_MAX))
+    let mut content = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame =
+            frame.map_err(|error| ApiError::bad_request(format!("failed to read the request body: {error}")))?;
+        let Ok(data) = frame.into_data() else { continue };
+        let length = content.len() + data.len();
+        if length > BODY_BYTES_MAX {
+            return Err(too_large());
         }
-        Err(error) => Err(ApiError::bad_request(format!("failed to read the request body: {error}"))),
+        if let Some(account) = account
+            && length > SMALL_BYTES
+        {
+            // As in the banker's algorithm, a body grows only while its rest would fit too. Otherwise partial bodies
+            // could fill the share and wait for each other. Twice the rest allows for other charges in the meantime.
+            let headroom = 2 * length_max.saturating_sub(length);
+            account.keep(account.charge(Purpose::Body, data.len(), headroom).await?);
+        }
+        // A handler reads a body that has been received already, in one piece.
+        if account.is_none() && declared == Some(data.len()) {
+            return Ok(data);
+        }
+        // A copy, because a small slice would keep a large buffer of the connection allocated.
+        content.extend_from_slice(&data);
     }
+    content.shrink_to_fit();
+    Ok(content.into())
 }
 
 /// Parses the DeleteOptions in a request body, or returns `None` if the body is blank.

@@ -20,11 +20,15 @@ use crate::tasks::Tasks;
 
 /// Size of the pieces in which a response is handed over. Smaller responses are handed over at once.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Maximum time to send a response, the same as the request timeout.
-const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ties `account` to the delivery of a response whose body is complete in memory or a streamed list.
-pub(crate) fn holding(response: Response<Body>, account: Arc<Account>, tasks: &Tasks) -> Response<Body> {
+/// Ties `account` to the delivery of a response whose body is complete in memory or a streamed list. The client has
+/// `timeout` to read it.
+pub(crate) fn holding(
+    response: Response<Body>,
+    account: Arc<Account>,
+    timeout: Duration,
+    tasks: &Tasks,
+) -> Response<Body> {
     let bytes_left = (!response::is_streamed_list(&response)).then(|| response::length(&response));
     if bytes_left.is_some_and(|bytes| bytes <= CHUNK_BYTES) {
         return response;
@@ -36,7 +40,7 @@ pub(crate) fn holding(response: Response<Body>, account: Arc<Account>, tasks: &T
     let body = Delivery { unsent, bytes_left, _timer: dropped.clone().drop_guard() };
     // A connection that cannot write does not poll its body, so the timer needs its own task.
     tasks.spawn(async move {
-        dropped.run_until_cancelled(tokio::time::sleep(SEND_TIMEOUT)).await;
+        dropped.run_until_cancelled(tokio::time::sleep(timeout)).await;
         if let Some(reader) = expiring.upgrade().and_then(|unsent| unsent.lock().take()?.reader) {
             reader.wake();
         }

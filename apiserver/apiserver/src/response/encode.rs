@@ -10,24 +10,24 @@ use std::sync::Arc;
 use apimachinery::protobuf::{ListEncoder, MEDIA_TYPE, STREAM_MEDIA_TYPE};
 use apimachinery::{ApiError, object};
 use axum::body::Body;
-use futures::{StreamExt, stream};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kinds::{Conversion, Kind, table};
-use registry::{ListPage, StoredObject, WatchEvent};
+use registry::{StoredObject, WatchEvent};
 use serde_json::{Value, json};
 use store_api::Revision;
 
-use crate::flow_control::{Account, LARGE_BYTES, Pool, Reservation};
+use crate::flow_control::{Account, Charge, Purpose};
 use crate::request::call::ApiCall;
 use crate::request::negotiate::{self, Encoding, Format, View};
 use crate::response::encoding_cache::{EncodingCaches, IncludeObject, Representation};
+use crate::response::items::Items;
 use crate::response::{self, HandlerResult, protobuf};
 
 /// Number of list items decoded and converted in one batch. The task yields to the runtime between batches.
 const DECODE_BATCH: usize = 64;
-/// Stored size of the list items that are encoded at a time. A longer list is streamed.
-const LIST_CHUNK_BYTES: usize = 128 * 1024;
 /// A protobuf list starts with its length, so the items beyond this stored size are encoded twice: once to measure
 /// them, and again as the client reads. A client that also accepts JSON gets such a list in JSON, which is copied.
 const PROTOBUF_LIST_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -157,28 +157,18 @@ impl Encoder {
         as_protobuf.unwrap_or_else(|| response::value(code, &value, self.format.encoding))
     }
 
-    /// Encodes one page of a list.
-    pub(crate) async fn list(&self, page: &ListPage) -> HandlerResult {
-        let mut metadata = json!({"resourceVersion": page.revision.to_string()});
-        if let Some(token) = &page.continue_token {
-            metadata["continue"] = json!(token);
+    /// Encodes a list with the given ListMeta.
+    pub(crate) async fn list(&self, metadata: Value, items: Items) -> HandlerResult {
+        if !self.is_protobuf {
+            return self.streamed_list(metadata, items).await;
         }
-        if let Some(remaining) = page.remaining {
-            metadata["remainingItemCount"] = json!(remaining);
+        if items.total_bytes > PROTOBUF_LIST_BYTES_MAX && self.accepts_json {
+            return Encoder { is_protobuf: false, ..self.clone() }.streamed_list(metadata, items).await;
         }
-        if self.is_protobuf {
-            let bytes: usize = page.items.iter().map(|item| item.body().len()).sum();
-            if bytes > PROTOBUF_LIST_BYTES_MAX && self.accepts_json {
-                return Encoder { is_protobuf: false, ..self.clone() }
-                    .streamed_list(metadata, &page.items)
-                    .await;
-            }
-            return self.account.run(bytes, self.protobuf_list(&metadata, &page.items)).await;
-        }
-        self.streamed_list(metadata, &page.items).await
+        self.protobuf_list(&metadata, items).await
     }
 
-    async fn protobuf_list(&self, metadata: &Value, items: &[StoredObject]) -> HandlerResult {
+    async fn protobuf_list(&self, metadata: &Value, mut items: Items) -> HandlerResult {
         let own_version = self.kind.api_version();
         let (api_version, kind, list_kind) = match self.format.view {
             View::Metadata => ("meta.k8s.io/v1", PARTIAL_KIND, "PartialObjectMetadataList"),
@@ -186,36 +176,31 @@ impl Encoder {
         };
         let list = kinds::protobuf::messages().list_encoder(api_version, kind);
         let list = list.ok_or_else(|| protobuf::unsupported(kind))?;
-        let (mut start, mut stored_bytes, mut measured) = (Vec::new(), 0, Vec::new());
-        for chunk in list_chunks(items) {
-            let encoded = self.encode_items(&chunk, Some(list), true, Vec::new()).await?;
-            stored_bytes += chunk.iter().map(|item| item.body().len()).sum::<usize>();
-            if stored_bytes <= PROTOBUF_LIST_BYTES_MAX {
-                start.extend_from_slice(&encoded);
-            } else {
-                measured.push((chunk, encoded.len()));
-            }
+        let kept_max = if items.is_paged() { 0 } else { PROTOBUF_LIST_BYTES_MAX };
+        let mut start = Vec::new();
+        while !items.is_done() && start.len() < kept_max {
+            start = self.append_chunk(&mut items, Some(list), true, start).await?;
         }
-        let item_bytes = start.len() + measured.iter().map(|(_, length)| length).sum::<usize>();
+        let (mut measured, mut lengths) = (items.clone(), Vec::new());
+        while !measured.is_done() {
+            lengths.push(self.append_chunk(&mut measured, Some(list), true, Vec::new()).await?.len());
+        }
+        let item_bytes = start.len() + lengths.iter().sum::<usize>();
         start.splice(..0, list.head(api_version, list_kind, metadata, item_bytes));
-        if measured.is_empty() {
+        if items.is_done() {
             return Ok(response::bytes(StatusCode::OK, MEDIA_TYPE, start));
         }
-        let encoder = self.clone();
-        let rest = stream::iter(measured).then(move |(chunk, length)| {
-            let (encoder, account) = (encoder.clone(), Arc::clone(&encoder.account));
-            async move {
-                let encoded = async move { encoder.encode_items(&chunk, Some(list), true, Vec::new()).await };
-                let encoded = account.run_unattended(usize::MAX, encoded).await??;
-                let changed = || ApiError::internal("a conversion webhook gave two results for one object");
-                (encoded.len() == length).then_some(encoded).ok_or_else(changed)
+        let rest = self.later_chunks(items, Some(list)).zip(stream::iter(lengths)).map(|(encoded, length)| {
+            match encoded? {
+                encoded if encoded.len() == length => Ok(encoded),
+                _ => Err(ApiError::internal("a conversion webhook gave two results for one object")),
             }
         });
         Ok(response::streamed_list(MEDIA_TYPE, stream::iter([Ok(start)]).chain(rest)))
     }
 
     /// Encodes a list chunk by chunk as the client reads it.
-    async fn streamed_list(&self, metadata: Value, items: &[StoredObject]) -> HandlerResult {
+    async fn streamed_list(&self, metadata: Value, mut items: Items) -> HandlerResult {
         let (mut envelope, field) = match self.format.view {
             View::Table => (self.table(metadata, Vec::new(), true), "rows"),
             View::Metadata => (
@@ -227,7 +212,7 @@ impl Encoder {
                 "items",
             ),
         };
-        if items.is_empty() {
+        if items.is_done() {
             envelope[field] = json!([]);
             return Ok(response::value(StatusCode::OK, &envelope, self.format.encoding));
         }
@@ -240,41 +225,50 @@ impl Encoder {
             }
             Encoding::Yaml => (format!("{}{field}:\n", response::yaml(&envelope)), "", "application/yaml"),
         };
-        let mut chunks = list_chunks(items).into_iter();
         // Encoded before the response starts, so that a failed conversion can still be reported as a `Status`.
-        let first = chunks.next().unwrap_or_default();
-        let mut start = self.append_items(&first, true, start.into_bytes()).await?;
-        if chunks.len() == 0 {
+        let mut start = self.append_chunk(&mut items, None, true, start.into_bytes()).await?;
+        if items.is_done() {
             start.extend_from_slice(end.as_bytes());
             return Ok(response::bytes(StatusCode::OK, media_type, start));
         }
-        let encoder = self.clone();
-        let rest = stream::iter(chunks).then(move |chunk| encoder.clone().later_items(chunk));
+        let rest = self.later_chunks(items, None);
         let chunks = stream::iter([Ok(start)]).chain(rest).chain(stream::iter([Ok(end.into())]));
         Ok(response::streamed_list(media_type, chunks))
     }
 
-    /// Encodes a chunk of a list whose response has started.
-    async fn later_items(self, items: Vec<StoredObject>) -> Result<Vec<u8>, ApiError> {
-        if self.splices() {
-            return self.append_items(&items, false, Vec::new()).await;
-        }
-        let account = Arc::clone(&self.account);
-        account
-            .run_unattended(usize::MAX, async move { self.append_items(&items, false, Vec::new()).await })
-            .await?
+    /// Encodes the rest of a list whose response has started.
+    fn later_chunks(
+        &self,
+        items: Items,
+        protobuf: Option<ListEncoder<'static>>,
+    ) -> BoxStream<'static, Result<Vec<u8>, ApiError>> {
+        let next = move |(encoder, mut items): (Encoder, Items)| async move {
+            if items.is_done() {
+                return Ok(None);
+            }
+            let account = Arc::clone(&encoder.account);
+            let encode = async move {
+                let chunk = encoder.append_chunk(&mut items, protobuf, false, Vec::new()).await?;
+                Ok::<_, ApiError>(Some((chunk, (encoder, items))))
+            };
+            account.run(encode.boxed()).await
+        };
+        stream::try_unfold((self.clone(), items), next).boxed()
     }
 
-    /// Appends JSON or YAML list items to `out`.
-    async fn append_items(
+    /// Appends the next chunk of `items` to `out`.
+    async fn append_chunk(
         &self,
-        items: &[StoredObject],
+        items: &mut Items,
+        protobuf: Option<ListEncoder<'_>>,
         is_first: bool,
         mut out: Vec<u8>,
     ) -> Result<Vec<u8>, ApiError> {
+        let items = items.next_chunk().await?;
         let bytes: usize = items.iter().map(|item| item.body().len() + 64).sum();
         if !self.splices() {
-            return self.account.run(bytes, self.encode_items(items, None, is_first, out)).await;
+            self.account.offload_if_large(bytes).await;
+            return self.encode_items(&items, protobuf, is_first, out).await;
         }
         out.reserve(bytes);
         for (index, item) in items.iter().enumerate() {
@@ -386,37 +380,21 @@ impl Encoder {
         }
     }
 
-    /// Reserves memory for the objects of `page`, which the response keeps alive even if the store drops them,
-    /// or fails with 429.
-    pub(crate) async fn reserve_list(&self, page: &ListPage) -> Result<(), ApiError> {
-        let bytes: usize = page.items.iter().map(|item| item.body().len()).sum();
-        self.account.reserve_response(bytes).await
-    }
-
-    /// Encodes a watch event as one line. Its memory stays reserved until the returned reservation is dropped.
-    pub(crate) async fn event(
-        &self,
-        event: &WatchEvent,
-        first: bool,
-    ) -> Result<(Vec<u8>, Reservation), ApiError> {
+    /// Encodes a watch event as one line, and returns it with the charge for its memory.
+    pub(crate) async fn event(&self, event: &WatchEvent, first: bool) -> Result<(Vec<u8>, Charge), ApiError> {
         let bytes = match event {
             WatchEvent::Added(stored) | WatchEvent::Modified(stored) | WatchEvent::Deleted(stored) => {
                 stored.body().len()
             }
             WatchEvent::Bookmark { .. } => 0,
         };
-        let memory = self.account.reserve(Pool::Events, bytes).await?;
-        let mut line = Vec::new();
-        if self.splices() || bytes <= LARGE_BYTES {
-            self.append_event(event, first, &mut line).await?;
-            return Ok((line, memory));
+        let memory = self.account.charge(Purpose::Stream, bytes, 0).await?;
+        if !self.splices() {
+            self.account.offload_if_large(bytes).await;
         }
-        let (encoder, event) = (self.clone(), event.clone());
-        let encoded = async move {
-            encoder.append_event(&event, first, &mut line).await?;
-            Ok((line, memory))
-        };
-        self.account.run_unattended(bytes, encoded).await?
+        let mut line = Vec::new();
+        self.append_event(event, first, &mut line).await?;
+        Ok((line, memory))
     }
 
     /// Appends a watch event to `out` as one line. In a Table watch, the `first` event includes the column
@@ -561,22 +539,6 @@ impl Encoder {
         }
         row
     }
-}
-
-/// Splits a list into runs of at most [`LIST_CHUNK_BYTES`], or of one larger item.
-fn list_chunks(items: &[StoredObject]) -> Vec<Vec<StoredObject>> {
-    let (mut chunks, mut bytes) = (Vec::<Vec<_>>::new(), 0);
-    for item in items {
-        bytes += item.body().len();
-        match chunks.last_mut() {
-            Some(chunk) if bytes <= LIST_CHUNK_BYTES => chunk.push(item.clone()),
-            _ => {
-                chunks.push(vec![item.clone()]);
-                bytes = item.body().len();
-            }
-        }
-    }
-    chunks
 }
 
 /// Encodes a `Status` or another document that has no Table or metadata form.

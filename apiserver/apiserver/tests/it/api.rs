@@ -7,6 +7,7 @@ use std::time::Duration;
 use apiserver::{ApiServer, ApiServerConfig, AuditSink, FrontProxy, InProcess, NodeDialer, TlsConfig};
 use auth::{MASTERS, TokenSigner, UserInfo};
 use bytes::Bytes;
+use component_base::host::Host;
 use http::{HeaderMap, Method, Request};
 use http_body_util::{BodyExt, Full};
 use ipnet::Ipv4Net;
@@ -132,6 +133,7 @@ impl Api {
             }),
             audit: None,
             health: Default::default(),
+            limits: apiserver::Limits::for_host(Host { cores: 2, memory_bytes: 8 << 30 }),
             drain: Duration::from_secs(1),
         };
         adjust(&mut config);

@@ -127,6 +127,7 @@ impl Cluster {
             "clientConfig": {"url": format!("https://localhost:{}/", server.port), "caBundle": server.ca_bundle},
             "rules": [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["*"], "resources": ["*/*"]}],
             "matchConditions": [{"name": "gated", "expression": format!("request.userInfo.username == '{GATED_USER}'")}],
+            "objectSelector": {"matchExpressions": [{"key": "seat-holder", "operator": "DoesNotExist"}]},
         }]});
         let level = json!({"metadata": {"name": "narrow"}, "spec": {"type": "Limited", "limited": {
             "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Queue"},
@@ -278,7 +279,9 @@ impl Cluster {
         gate.close();
         let mut seat_holder = None;
         if stage == Stage::Queue {
-            let other = Write::new(Method::POST, "configmaps", named(&self.new_name()));
+            // It must bypass the webhook, for which it would return its seat.
+            let metadata = json!({"name": self.new_name(), "labels": {"seat-holder": ""}});
+            let other = Write::new(Method::POST, "configmaps", json!({"metadata": metadata}));
             seat_holder = Some(tokio::spawn(self.send("default", &other).1));
             gate.holds(1).await;
         }

@@ -29,6 +29,8 @@ impl TokenAuthenticator for Provider {
 #[async_trait]
 impl AuthorizerChain for Provider {
     async fn authorize(&self, attributes: &Attributes<'_>, built_in: Decision, _: Timestamp) -> Decision {
+        // Like a webhook, it does not respond at once.
+        tokio::task::yield_now().await;
         match (attributes.user.name.as_str(), attributes.verb) {
             ("jo", "create") => Decision::Deny("not jo".to_owned()),
             ("jo", _) | ("mo", "patch") => Decision::Allow(String::new()),
@@ -82,4 +84,21 @@ async fn providers_decide_requests_reviews_impersonation_and_create_on_update() 
         json!({"spec": {"user": "jo", "resourceAttributes": {"verb": "create", "resource": "pods"}}});
     let review = api.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await.expect(201);
     assert_eq!(review["status"], json!({"allowed": false, "denied": true, "reason": "not jo"}));
+}
+
+#[tokio::test]
+async fn expressions_of_policies_wait_for_the_provider() {
+    let api = Api::configured(|config| config.authorizer_chain = Some(Arc::new(Provider))).await;
+    let expression = "authorizer.requestResource.check('get').allowed() && !authorizer.requestResource.check('create').allowed()";
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["configmaps"]});
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": expression}]});
+    let binding = json!({"policyName": "a", "validationActions": ["Deny"]});
+    for (plural, spec) in [("policies", policy), ("policybindings", binding)] {
+        let path = format!("/apis/admissionregistration.k8s.io/v1/validatingadmission{plural}");
+        api.post(&path, &json!({"metadata": {"name": "a"}, "spec": spec})).await.expect(201);
+    }
+    let maps = "/api/v1/namespaces/default/configmaps";
+    api.post(maps, &json!({"metadata": {"name": "a"}})).await.expect(201);
+    api.delete(&format!("{maps}/a")).await.expect(422);
+    send_as(&api.user("jo"), Method::DELETE, &format!("{maps}/a"), &[], "").await.expect(200);
 }

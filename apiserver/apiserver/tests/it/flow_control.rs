@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::api::{Api, call};
-use crate::overload::with_config_maps;
+use crate::overload::{assert_names_limit, with_config_maps};
 
 const SCHEMAS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
 const LEVELS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";
@@ -111,6 +111,7 @@ async fn a_schema_takes_effect_once_its_level_exists() {
     let (unread, rejected) = (list().await, list().await);
     assert_eq!([&watch, &unread, &rejected].map(|response| response.status().as_u16()), [200, 200, 429]);
     assert_eq!(rejected.headers()["retry-after"], "1");
+    assert_names_limit(rejected, "--max-requests-inflight").await;
     api.get(CONFIG_MAPS).await.expect(200);
     let list_labels =
         r#"group="",resource="configmaps",scope="namespace",subresource="",verb="LIST",version="v1"} 1"#;

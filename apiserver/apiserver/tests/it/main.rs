@@ -26,6 +26,7 @@ mod eviction;
 mod external_identity;
 mod flow_control;
 mod follow;
+mod heavy_use;
 mod health;
 mod history;
 mod keep_alive;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use apiserver::InProcess;
+use apiserver::{InProcess, Limits};
+use axum::body::Body;
 use auth::UserInfo;
-use http::Method;
+use http::{Method, Response};
 use http_body_util::BodyExt;
 use serde_json::json;
 use store_api::StoreHandle;
@@ -22,7 +23,12 @@ const MIB: usize = 1024 * 1024;
 
 /// Starts a server with `count` ConfigMaps of `bytes` each, which everyone may read.
 pub(crate) async fn with_config_maps(count: usize, bytes: usize) -> Api {
-    let api = Api::start().await;
+    with_limits(count, bytes, |_| {}).await
+}
+
+/// Like [`with_config_maps`], under limits that `adjust` changes.
+pub(crate) async fn with_limits(count: usize, bytes: usize, adjust: fn(&mut Limits)) -> Api {
+    let api = Api::configured(|config| adjust(&mut config.limits)).await;
     for n in 0..count {
         let object = json!({"metadata": {"name": format!("c{n}")}, "data": {"a": "x".repeat(bytes)}});
         assert_eq!(api.post(CONFIG_MAPS, &object).await.code, 201);
@@ -38,20 +44,29 @@ pub(crate) async fn with_config_maps(count: usize, bytes: usize) -> Api {
 }
 
 /// Returns a client for the `n`th service account of one namespace.
-fn tenant(api: &Api, n: usize) -> InProcess {
+pub(crate) fn tenant(api: &Api, n: usize) -> InProcess {
     api.server.in_process(UserInfo::new(format!("system:serviceaccount:greedy:a{n}"), [auth::AUTHENTICATED]))
 }
 
-/// Starts lists without reading them until one is rejected, and returns the others.
-async fn unread_lists(api: &Api) -> Vec<axum::body::Body> {
+/// Asserts that `response` is upstream's 429, extended by the flag of the limit.
+pub(crate) async fn assert_names_limit(response: Response<Body>, flag: &str) {
+    assert_eq!(response.status(), 429);
+    assert_eq!(response.headers()["retry-after"], "1");
+    let status = response.into_body().collect().await.expect("a body").to_bytes();
+    let status = String::from_utf8_lossy(&status);
+    assert!(status.contains("Too many requests, please try again later") && status.contains(flag), "{status}");
+}
+
+/// Starts lists as the service accounts that `account` numbers, without reading them, until the limit of `flag`
+/// rejects one. Returns the others.
+async fn unread_lists(api: &Api, account: fn(usize) -> usize, flag: &str) -> Vec<Body> {
     let mut unread = Vec::new();
-    for n in 0..400 {
-        let response = call(&tenant(api, n), Method::GET, CONFIG_MAPS, &[], "").await;
+    for n in 0..600 {
+        // The timeout shortens the wait in a queue, during which the first lists must not expire.
+        let path = format!("{CONFIG_MAPS}?timeout=8s");
+        let response = call(&tenant(api, account(n)), Method::GET, &path, &[], "").await;
         if response.status() != 200 {
-            assert_eq!(
-                (response.status().as_u16(), response.headers()["retry-after"].as_bytes()),
-                (429, &b"1"[..])
-            );
+            assert_names_limit(response, flag).await;
             return unread;
         }
         unread.push(response.into_body());
@@ -61,28 +76,43 @@ async fn unread_lists(api: &Api) -> Vec<axum::body::Body> {
 
 #[tokio::test(start_paused = true)]
 async fn unread_lists_hold_their_memory_until_they_are_read_or_time_out() {
-    let api = with_config_maps(4, 1_000_000).await;
-    let mut unread = unread_lists(&api).await;
-    assert_eq!(unread.len(), 12);
-    assert_eq!(send_as(&api.user("other"), Method::GET, CONFIG_MAPS, &[], "").await.code, 200);
+    let api = with_limits(4, 1_000_000, |limits| limits.max_requests_inflight = 10_000).await;
+    let mut unread = unread_lists(&api, |_| 0, "--tenant-memory").await;
+    // Of the user's 82 MiB, eight lists hold all their objects and the others a page of 1 MB and its encoding.
+    assert_eq!(unread.len(), 8 + 27);
+    for other in [api.user("other"), tenant(&api, 1)] {
+        assert_eq!(send_as(&other, Method::GET, CONFIG_MAPS, &[], "").await.code, 200);
+    }
 
-    let list = async || send_as(&tenant(&api, 0), Method::GET, CONFIG_MAPS, &[], "").await.code;
+    let path = format!("{CONFIG_MAPS}?timeout=2s");
+    let list = async || send_as(&tenant(&api, 0), Method::GET, &path, &[], "").await.code;
     unread[0].frame().await.expect("a frame").expect("data");
     assert_eq!(list().await, 429);
-    while unread[0].frame().await.is_some() {}
-    assert_eq!(list().await, 200);
+    let (queued, ()) = tokio::join!(list(), async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        while unread[0].frame().await.is_some() {}
+    });
+    assert_eq!(queued, 200);
 
     tokio::time::sleep(Duration::from_secs(61)).await;
     assert!(unread[1].frame().await.expect("a frame").is_err());
-    assert_eq!(unread_lists(&api).await.len(), 12);
+    assert_eq!(unread_lists(&api, |_| 0, "--tenant-memory").await.len(), 8 + 27);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_accounts_of_a_namespace_share_its_memory() {
+    let api = with_limits(4, 1_000_000, |limits| limits.max_requests_inflight = 10_000).await;
+    let unread = unread_lists(&api, |n| n, "--tenant-memory").await;
+    assert!(unread.len() * 2_000_000 < 192 * MIB, "{}", unread.len());
+    assert_eq!(send_as(&api.user("other"), Method::GET, CONFIG_MAPS, &[], "").await.code, 200);
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_tenant_cannot_take_all_seats() {
     let api = with_config_maps(1, 90_000).await;
-    let unread = unread_lists(&api).await;
+    let unread = unread_lists(&api, |n| n, "--max-requests-inflight").await;
     // The tenant's level has borrowed seats beyond its own 49, of the server's 600.
-    assert!((50..=300).contains(&unread.len()), "{}", unread.len());
+    assert!((50..=350).contains(&unread.len()), "{}", unread.len());
     assert_eq!(send_as(&api.user("other"), Method::GET, CONFIG_MAPS, &[], "").await.code, 200);
 }
 
@@ -108,22 +138,28 @@ async fn lists_are_encoded_as_they_are_read() {
     }
 }
 
+/// Sets a share of which one user gets 13.7 MiB for one purpose.
+pub(crate) fn small_share(limits: &mut Limits) {
+    limits.tenant_memory = 32 * MIB;
+}
+
 #[tokio::test(start_paused = true)]
 async fn unsent_watch_events_are_bounded() {
-    let api = with_config_maps(1, 1_000_000).await;
+    let api = with_limits(1, 1_000_000, small_share).await;
     let path = format!("{CONFIG_MAPS}?watch=1");
     let watch = async |client| {
-        let mut body = call(&client, Method::GET, &path, &[], "").await.into_body();
-        tokio::time::timeout(Duration::from_secs(1), body.frame()).await.ok()
+        let event = async { call(&client, Method::GET, &path, &[], "").await.into_body().frame().await };
+        tokio::time::timeout(Duration::from_secs(1), event).await.ok()
     };
     let mut unsent = Vec::new();
     let ((), bytes) = measured(async {
-        for n in 0..40 {
-            unsent.push(watch(tenant(&api, n)).await);
+        for _ in 0..40 {
+            unsent.push(watch(tenant(&api, 0)).await);
         }
     })
     .await;
-    assert!(bytes < 64 * MIB && unsent.iter().flatten().count() == 16, "{bytes} bytes");
+    assert!(bytes < 64 * MIB, "{bytes} bytes");
+    assert!((8..16).contains(&unsent.iter().flatten().count()));
     assert!(watch(api.user("other")).await.is_some());
     unsent.clear();
     assert!(watch(tenant(&api, 0)).await.is_some());
@@ -131,50 +167,51 @@ async fn unsent_watch_events_are_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn small_unsent_watch_events_are_bounded_too() {
-    let api = with_config_maps(3, 30_000).await;
+    let api = with_limits(3, 30_000, small_share).await;
     let path = format!("{CONFIG_MAPS}?watch=1");
     let mut unsent = Vec::new();
-    for n in 0..400 {
-        let mut body = call(&tenant(&api, n), Method::GET, &path, &[], "").await.into_body();
-        let Ok(chunk) = tokio::time::timeout(Duration::from_secs(1), body.frame()).await else { break };
+    for _ in 0..400 {
+        let event = async { call(&tenant(&api, 0), Method::GET, &path, &[], "").await.into_body().frame().await };
+        let Ok(chunk) = tokio::time::timeout(Duration::from_secs(1), event).await else { break };
         unsent.push(chunk.expect("a frame").expect("no error").into_data().expect("data"));
     }
     let bytes: usize = unsent.iter().map(bytes::Bytes::len).sum();
-    assert!((15 * MIB..17 * MIB).contains(&bytes), "{bytes} bytes");
+    assert!((8 * MIB..14 * MIB).contains(&bytes), "{bytes} bytes");
 }
 
 #[tokio::test(start_paused = true)]
 async fn watches_of_a_tenant_are_limited_by_their_memory() {
-    let api = with_config_maps(100, 1).await;
+    let api = with_limits(100, 1, small_share).await;
     let idle = format!("watch=1&resourceVersion={}", api.store.revision());
     let selective = format!("{idle}&labelSelector={}a", "a,".repeat(10_000));
-    for (query, expected) in [(&*idle, 5000..7000), ("watch=1", 500..2000), (&*selective, 50..150)] {
+    for (query, expected) in [(&*idle, 1000..1400), ("watch=1", 100..400), (&*selective, 10..25)] {
         let (path, client) = (format!("{CONFIG_MAPS}?{query}"), tenant(&api, 0));
         let mut open = Vec::new();
         loop {
             let response = call(&client, Method::GET, &path, &[], "").await;
             if response.status() != 200 {
-                assert_eq!(response.status(), 429);
+                assert_names_limit(response, "--tenant-memory").await;
                 break;
             }
             open.push(response.into_body());
             assert!(open.len() < expected.end, "{query:.50}");
         }
         assert!(open.len() >= expected.start, "{query:.50}: {}", open.len());
-        assert_eq!(call(&tenant(&api, 1), Method::GET, &path, &[], "").await.status(), 429);
+        assert_eq!(call(&tenant(&api, 1), Method::GET, &path, &[], "").await.status(), 200);
         assert_eq!(call(&api.user("other"), Method::GET, &path, &[], "").await.status(), 200);
-        open.pop();
+        open.truncate(open.len() - 2);
         assert_eq!(call(&client, Method::GET, &path, &[], "").await.status(), 200);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn unsent_initial_objects_count_against_their_tenant() {
-    let api = with_config_maps(8, 1_000_000).await;
+    let api = with_limits(4, 1_000_000, small_share).await;
     let (path, mut unread) = (format!("{CONFIG_MAPS}?watch=1"), Vec::new());
-    for n in 0..20 {
-        unread.push(call(&tenant(&api, n), Method::GET, &path, &[], "").await);
+    for _ in 0..20 {
+        unread.push(call(&tenant(&api, 0), Method::GET, &path, &[], "").await);
     }
+    // One holds all its objects, and the others a page of 1 MB each.
     assert_eq!(unread.iter().filter(|response| response.status() == 200).count(), 8);
     assert_eq!(call(&api.user("other"), Method::GET, &path, &[], "").await.status(), 200);
 }

@@ -1,19 +1,33 @@
 //! MutatingAdmissionPolicy: applies the patches of one invocation, each to the result of the one before.
 
-use std::sync::Arc;
-
 use admission::AdmissionRequest;
-use apimachinery::patch::{apply, json_patch};
+use apimachinery::patch::{PatchError, apply, json_patch};
 use apimachinery::{ApiError, Schema, StatusReason, object, weight};
+use cel::Budget;
 use serde_json::Value;
 
 use super::Invocation;
-use super::evaluation::{Evaluations, Evaluator};
+use super::evaluation::{Evaluator, evaluate};
 use crate::dynamic_admission::context::AdmissionContext;
+use crate::dynamic_admission::expression::Failure;
 use crate::dynamic_admission::reinvocation::Reinvocation;
 
+/// Why a policy could not be applied.
+#[derive(Debug, thiserror::Error)]
+enum MutationError {
+    #[error(transparent)]
+    Expression(#[from] Failure),
+    #[error("JSON Patch: {0}")]
+    JsonPatch(PatchError),
+    #[error("error applying patch: the object has no schema")]
+    NoSchema,
+    #[error("error applying patch: {0}")]
+    Merge(String),
+    #[error("the mutated object is too large")]
+    TooLarge,
+}
+
 pub(super) async fn invoke(
-    evaluations: &Evaluations,
     context: &AdmissionContext<'_>,
     request: &mut AdmissionRequest,
     invocation: &Invocation,
@@ -31,28 +45,27 @@ pub(super) async fn invoke(
     if !reinvocation.should_invoke(&id) {
         return Ok(());
     }
-    let fail = |request: &AdmissionRequest, message: String| {
+    let fail = |request: &AdmissionRequest, error: MutationError| {
         if policy.fails_closed() {
-            Err(denial(request, &policy.name, Some(&binding.name), &message))
+            Err(denial(request, &policy.name, Some(&binding.name), &error.to_string()))
         } else {
             Ok(())
         }
     };
     if !policy.expressions.match_conditions.is_empty() {
-        match evaluations.run(context, request, invocation, |evaluator| evaluator.matches()).await? {
+        match evaluate(context, request, invocation, |evaluator| evaluator.matches()).await? {
             Ok(true) => {}
             Ok(false) => return Ok(()),
-            Err(message) => return fail(request, message),
+            Err(failure) => return fail(request, failure.into()),
         }
     }
     let mut changed = false;
     for index in 0..policy.expressions.mutations.len() {
-        let (catalog, gvk) = (Arc::clone(&context.call.catalog), found.gvk.clone());
-        let work = move |evaluator: &Evaluator<'_>| patch(evaluator, index, catalog.body_schema(&gvk));
-        match evaluations.run(context, request, invocation, work).await? {
+        let work = |evaluator: &Evaluator<'_>| patch(evaluator, index, context.call.catalog.body_schema(&found.gvk));
+        match evaluate(context, request, invocation, work).await? {
             Ok(Some(patched)) => changed |= found.accept(context, request, patched).await?,
             Ok(None) => {}
-            Err(message) => fail(request, message)?,
+            Err(error) => fail(request, error)?,
         }
     }
     reinvocation.invoked(&id, policy.spec["reinvocationPolicy"] == "IfNeeded", changed);
@@ -64,22 +77,20 @@ fn patch(
     evaluator: &Evaluator<'_>,
     index: usize,
     schema: Option<Schema<'_>>,
-) -> Result<Option<Value>, String> {
+) -> Result<Option<Value>, MutationError> {
     let expression = &evaluator.policy.expressions.mutations[index];
-    let patch = evaluator.eval(expression, &mut evaluator.budget(cel::RUNTIME_COST_BUDGET))?.into_json();
+    let patch = evaluator.eval(expression, &mut Budget::new(cel::RUNTIME_COST_BUDGET))?.into_json();
     let patched = if patch.is_array() {
         match json_patch::apply(evaluator.object, &patch) {
             Err(error) if json_patch::is_failed_test(&error) => return Ok(None),
-            patched => patched.map_err(|error| format!("JSON Patch: {error}"))?,
+            patched => patched.map_err(MutationError::JsonPatch)?,
         }
     } else {
-        let schema = schema.ok_or("error applying patch: the object has no schema")?;
-        apply::merge_unowned(evaluator.object, &patch, schema)
-            .map_err(|error| format!("error applying patch: {error}"))?
+        apply::merge_unowned(evaluator.object, &patch, schema.ok_or(MutationError::NoSchema)?).map_err(|error| MutationError::Merge(error.to_string()))?
     };
     // Each mutation is bounded, but a series of them could otherwise grow the object without limit.
     if weight::of(&patched) > weight::MAX {
-        Err("the mutated object is too large".to_owned())
+        Err(MutationError::TooLarge)
     } else {
         Ok(Some(patched))
     }

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use admission::AdmissionRequest;
 use apimachinery::json::items;
 use apimachinery::{ApiError, StatusReason};
+use cel::Budget;
 use serde_json::{Value, json};
 
-use super::evaluation::{Evaluations, Evaluator};
+use super::evaluation::{Evaluator, evaluate};
 use super::{Invocation, Misconfiguration};
 use crate::dynamic_admission::context::AdmissionContext;
+use crate::dynamic_admission::expression;
 
 const MESSAGE_BYTES_MAX: usize = 5 * 1024;
 const ANNOTATION_BYTES_MAX: usize = 10 * 1024;
@@ -27,19 +29,19 @@ struct Failure {
 struct Verdict {
     failures: Vec<Failure>,
     /// The key and the value of each audit annotation, or an error that denies the request.
-    annotations: Vec<Result<(String, String), String>>,
+    annotations: Vec<Result<(String, String), expression::Failure>>,
 }
 
 fn decide(evaluator: &Evaluator<'_>) -> Verdict {
     let (policy, mut verdict) = (evaluator.policy, Verdict::default());
     let error =
-        |index, message| policy.fails_closed().then_some(Failure { index, message, reason: Value::Null });
+        |index, failure: expression::Failure| policy.fails_closed().then(|| Failure { index, message: failure.to_string(), reason: Value::Null });
     match evaluator.matches() {
         Ok(true) => {}
         Ok(false) => return verdict,
-        Err(message) => return Verdict { failures: error(0, message).into_iter().collect(), ..verdict },
+        Err(failure) => return Verdict { failures: error(0, failure).into_iter().collect(), ..verdict },
     }
-    let mut budget = evaluator.budget(cel::RUNTIME_COST_BUDGET);
+    let mut budget = Budget::new(cel::RUNTIME_COST_BUDGET);
     let validations = policy.expressions.validations.iter().zip(items(&policy.spec["validations"]));
     for (index, ((check, message), spec)) in validations.enumerate() {
         match evaluator.eval(check, &mut budget) {
@@ -57,15 +59,15 @@ fn decide(evaluator: &Evaluator<'_>) -> Verdict {
                     .map_or_else(|| format!("failed expression: {}", check.source.trim()), str::to_owned);
                 verdict.failures.push(Failure { index, message, reason: spec["reason"].clone() });
             }
-            Err(message) => {
-                verdict.failures.extend(error(index, message));
+            Err(failure) => {
+                verdict.failures.extend(error(index, failure));
                 if budget.remaining() == 0 {
                     return verdict;
                 }
             }
         }
     }
-    let mut budget = evaluator.budget(cel::RUNTIME_COST_BUDGET);
+    let mut budget = Budget::new(cel::RUNTIME_COST_BUDGET);
     for (expression, spec) in
         policy.expressions.audit_annotations.iter().zip(items(&policy.spec["auditAnnotations"]))
     {
@@ -79,7 +81,7 @@ fn decide(evaluator: &Evaluator<'_>) -> Verdict {
                         .push(Ok((key, value[..value.floor_char_boundary(ANNOTATION_BYTES_MAX)].to_owned())));
                 }
             }
-            Err(message) if policy.fails_closed() => verdict.annotations.push(Err(message)),
+            Err(failure) if policy.fails_closed() => verdict.annotations.push(Err(failure)),
             Err(_) => {}
         }
     }
@@ -88,7 +90,6 @@ fn decide(evaluator: &Evaluator<'_>) -> Verdict {
 
 /// Evaluates every invocation, so that all warnings and annotations are published, and returns the first denial.
 pub(super) async fn dispatch(
-    evaluations: &Evaluations,
     context: &AdmissionContext<'_>,
     request: &AdmissionRequest,
     selected: Vec<Result<Invocation, Misconfiguration>>,
@@ -106,7 +107,7 @@ pub(super) async fn dispatch(
                 continue;
             }
         };
-        let verdict = evaluations.run(context, request, &invocation, decide).await?;
+        let verdict = evaluate(context, request, &invocation, decide).await?;
         let (policy, binding) = (&invocation.policy.name, &invocation.binding.name);
         let actions = &invocation.binding.spec["validationActions"];
         for Failure { index, message, reason } in verdict.failures {
@@ -135,7 +136,7 @@ pub(super) async fn dispatch(
                         values.push(value);
                     }
                 }
-                Err(message) => deny(policy, Some(binding), &message, &Value::Null),
+                Err(failure) => deny(policy, Some(binding), &failure.to_string(), &Value::Null),
             }
         }
     }
