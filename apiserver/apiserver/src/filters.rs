@@ -239,7 +239,8 @@ impl FilterChain {
 
         let is_aggregated = self.server.aggregator.route(&info.path).is_some();
         if info.is_long_running() {
-            let memory = cost::open_stream(&call, is_aggregated, request.uri().query().map_or(0, str::len)).await?;
+            let memory =
+                cost::open_stream(&call, is_aggregated, request.uri().query().map_or(0, str::len)).await?;
             priority_and_fairness::acquire(&self.server, &call, timeout / 4, flow).await?;
             let result = self.handle(call, request).boxed().await;
             account.start_stream();

@@ -34,12 +34,12 @@ use serde_json::Value;
 
 pub(crate) use self::account::{Account, CONNECTION_BYTES, SMALL_BYTES};
 use self::cpu::CpuPool;
+pub(crate) use self::flow_schema::FlowSchema;
 pub(crate) use self::ledger::Purpose;
 pub use self::limits::{Limits, LimitsError};
 pub(crate) use self::memory::Charge;
 use self::memory::Memory;
 pub(crate) use self::owner::{Owner, tenant_of};
-pub(crate) use self::flow_schema::FlowSchema;
 pub(crate) use self::priority_level::PriorityLevel;
 use self::priority_level::Settings;
 pub(crate) use self::queue_set::Request;
@@ -126,7 +126,8 @@ impl FlowControl {
         let mut table = self.table.write();
         let mut previous = std::mem::take(&mut table.levels);
         for level in &levels {
-            let (name, settings) = (object::name(level), Settings::new(&level["spec"], self.limits.seats(), shares));
+            let (name, settings) =
+                (object::name(level), Settings::new(&level["spec"], self.limits.seats(), shares));
             let kept = previous.remove(name).inspect(|kept| kept.configure(settings));
             let level = kept.unwrap_or_else(|| PriorityLevel::new(name, settings, Arc::clone(&self.metrics)));
             table.levels.insert(name.to_owned(), level);

@@ -21,6 +21,7 @@ use cluster::pki::cluster_cas::api_bundle;
 use cluster::pki::reloading::Reloading;
 use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
 use component_base::{Impact, Job, Tasks};
+use component_base::host::Host;
 use controllers::kubernetes_service;
 use gateway::Gateway;
 use metrics::ControllerMetrics;
@@ -49,9 +50,9 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The lowest default memory limit of the controller process.
 const DEFAULT_MEMORY_LIMIT_MIN: u64 = 512 << 20;
 
-/// Returns the default memory limit of the controller process: a quarter of the host's memory.
+/// Returns the default memory limit of the controller process: a quarter of the usable memory.
 pub(crate) fn default_memory_limit() -> u64 {
-    (supervisor::proc_bytes("/proc/meminfo", "MemTotal:").unwrap_or(0) / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
+    (Host::detect().memory_bytes / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
 }
 
 /// Starts the scheduler and the controllers, and the jobs that inform them. Every master keeps their informer

@@ -39,6 +39,7 @@ use crate::secrets_encryption::SecretsEncryption;
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// Starts the API server on top of the local store member.
+#[allow(clippy::too_many_arguments, reason = "each is a separate component of the master")]
 pub(crate) async fn start_api_server(
     config: &MasterConfig,
     store: &Store,
@@ -47,6 +48,7 @@ pub(crate) async fn start_api_server(
     audit: Option<Arc<dyn AuditSink>>,
     identity: &Identity,
     health: &Health,
+    limits: apiserver::Limits,
 ) -> Result<ApiServer> {
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
@@ -99,6 +101,7 @@ pub(crate) async fn start_api_server(
         front_proxy: Some(front_proxy::issue(&config.pki, OffsetDateTime::now_utc())?),
         audit,
         health: health.clone(),
+        limits,
         drain: DRAIN,
     })
     .await

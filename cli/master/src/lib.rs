@@ -32,4 +32,5 @@ mod standalone;
 mod virtual_ip;
 
 pub use agents::child::run as run_controllers;
+pub use flags::limits::LimitArgs;
 pub use server::{MasterArgs, run};

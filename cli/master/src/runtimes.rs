@@ -1,6 +1,7 @@
 //! The tokio runtimes and scheduling priorities of a master process.
 
 use anyhow::Result;
+use component_base::host::Host;
 use nix::sys::prctl::set_thp_disable;
 use rustix::process::setpriority_process;
 use tokio::runtime::{Builder, Runtime};
@@ -8,7 +9,7 @@ use tokio::runtime::{Builder, Runtime};
 /// The nice value of a master. It keeps API requests and Raft heartbeats responsive when workers and their
 /// containers share the host.
 const PRIORITY: i32 = -10;
-/// The nice value of the controller process and of the thread that serves it.
+/// The nice value of the controller process and of the threads that serve it.
 pub(crate) const AGENTS_PRIORITY: i32 = 0;
 
 /// Runtimes that are kept separate from the API server's.
@@ -16,25 +17,30 @@ pub(crate) struct Runtimes {
     /// The store's thread. A write passes through a dozen small tasks, which work stealing would move between
     /// cores. A separate thread also keeps heartbeats from waiting behind the encoding of a large list.
     pub(crate) store: Runtime,
-    /// The thread that serves the requests of the scheduler and the controllers. It has a lower priority so that
-    /// it does not delay other API requests.
+    /// The threads that serve the requests of the scheduler and the controllers. They have a lower priority so
+    /// that they do not delay other API requests.
     pub(crate) agents: Runtime,
 }
 
 impl Runtimes {
-    pub(crate) fn start() -> Result<Runtimes> {
-        let single_thread = |name: &str, priority: i32| {
+    pub(crate) fn start(host: Host) -> Result<Runtimes> {
+        let runtime = |name: &str, threads: usize, priority: i32| {
             let set_priority = move || {
                 if let Err(error) = setpriority_process(None, priority) {
                     tracing::debug!(%error, "failed to set thread priority");
                 }
             };
-            let mut thread = Builder::new_multi_thread();
-            thread.worker_threads(1).thread_name(name).on_thread_start(set_priority).enable_all().build()
+            let mut builder = Builder::new_multi_thread();
+            builder
+                .worker_threads(threads)
+                .thread_name(name)
+                .on_thread_start(set_priority)
+                .enable_all()
+                .build()
         };
         Ok(Runtimes {
-            store: single_thread("store", PRIORITY)?,
-            agents: single_thread("agents", AGENTS_PRIORITY)?,
+            store: runtime("store", 1, PRIORITY)?,
+            agents: runtime("agents", host.agent_threads() / 2, AGENTS_PRIORITY)?,
         })
     }
 }

@@ -20,6 +20,7 @@ use cluster::pki::dynamic_certificate::ServingCertificates;
 use cluster::pki::reloading;
 use cluster::{files, process, systemd};
 use component_base::{Health, Tasks};
+use component_base::host::Host;
 use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use store::{Exit, Store};
@@ -32,6 +33,7 @@ use crate::audit_log::{self, Limits};
 use crate::backups::Backups;
 use crate::etcd_api;
 use crate::flags::identity::IdentityArgs;
+use crate::flags::limits::LimitArgs;
 use crate::loopback::Loopback;
 use crate::readiness;
 use crate::runtimes::{Runtimes, tune_process};
@@ -62,7 +64,7 @@ pub struct MasterArgs {
     #[arg(long, value_name = "CERT,KEY")]
     tls_sni_cert_key: Vec<String>,
     /// Memory in MiB above which the process of the scheduler and the controllers is restarted [default: a
-    /// quarter of the host's memory, at least 512].
+    /// quarter of the usable memory, at least 512].
     #[arg(long, value_name = "MIB", env = "XEBEC_CONTROLLER_MEMORY_LIMIT", value_parser = clap::value_parser!(u64).range(1..))]
     controller_memory_limit: Option<u64>,
     #[command(flatten)]
@@ -75,6 +77,8 @@ pub struct MasterArgs {
     nodes: NodeMonitorArgs,
     #[command(flatten)]
     timeouts: TimeoutArgs,
+    #[command(flatten)]
+    limits: Box<LimitArgs>,
     /// What `/flagz` reports.
     #[arg(skip)]
     pub published_flags: BTreeMap<String, String>,
@@ -124,14 +128,21 @@ pub fn run(args: &MasterArgs) -> Result<()> {
         // Enter the namespace before the runtime starts, so that all threads inherit it.
         Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
     }
+    let host = Host::detect();
+    let limits = args.limits.resolve(host)?;
     let (config, is_first_start) = match &args.config {
         Some(path) => (files::read_json(path)?, false),
         None => args.standalone.prepare()?,
     };
+    tracing::debug!(?host, ?limits, "sized the API server");
     tune_process();
-    let runtimes = Runtimes::start()?;
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    runtime.block_on(serve(&config, args, &runtimes, is_first_start))
+    let runtimes = Runtimes::start(host)?;
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(limits.api_threads)
+        .thread_name("api")
+        .enable_all()
+        .build()?;
+    runtime.block_on(serve(&config, args, limits, &runtimes, is_first_start))
 }
 
 /// Waits until this master is a voter of a cluster with a quorum, and then reports to systemd and the operator.
@@ -156,6 +167,7 @@ async fn finish_startup(
 async fn serve(
     config: &MasterConfig,
     args: &MasterArgs,
+    limits: apiserver::Limits,
     runtimes: &Runtimes,
     is_first_start: bool,
 ) -> Result<()> {
@@ -180,7 +192,7 @@ async fn serve(
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
     let backups = Backups::new(config, &args.backup, &store)?;
     let server =
-        start_api_server(config, &store, encryption.clone(), &backups, audit, &identity, &health).await?;
+        start_api_server(config, &store, encryption.clone(), &backups, audit, &identity, &health, limits).await?;
     let server = Arc::new(server);
     let _cas = follow_cas(server.clone(), &config.pki)?;
     server.publish_flags(args.published_flags.clone());

@@ -84,7 +84,8 @@ pub fn run(args: &WorkerArgs) -> Result<()> {
         // Enter the namespace before the runtime starts, so that all threads inherit it.
         Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let threads = component_base::host::Host::detect().agent_threads();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     let outcome =
         if args.teardown { runtime.block_on(tear_down(args)) } else { runtime.block_on(serve(args)) };
     // Dropping the runtime would wait for calls that hang on a volume.

@@ -88,7 +88,10 @@ mod tests {
     fn the_tightest_limit_of_any_ancestor_applies() {
         let unlimited = ("/sys/fs/cgroup/a/b/memory.max", "max\n");
         assert_eq!(memory_with("0::/a/b\n", &[unlimited]), 8 * GIB);
-        assert_eq!(memory_with("0::/a/b\n", &[unlimited, ("/sys/fs/cgroup/a/memory.max", "1073741824\n")]), GIB);
+        assert_eq!(
+            memory_with("0::/a/b\n", &[unlimited, ("/sys/fs/cgroup/a/memory.max", "1073741824\n")]),
+            GIB
+        );
         assert_eq!(memory_with("0::/\n", &[("/sys/fs/cgroup/memory.high", "2147483648\n")]), 2 * GIB);
     }
 
@@ -97,7 +100,10 @@ mod tests {
         let cgroup = "4:memory:/docker/1\n1:cpu,cpuacct:/\n0::/\n";
         let unlimited = ("/sys/fs/cgroup/memory/docker/1/memory.limit_in_bytes", "9223372036854771712\n");
         assert_eq!(memory_with(cgroup, &[unlimited]), 8 * GIB);
-        assert_eq!(memory_with(cgroup, &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1073741824\n")]), GIB);
+        assert_eq!(
+            memory_with(cgroup, &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1073741824\n")]),
+            GIB
+        );
     }
 
     #[test]

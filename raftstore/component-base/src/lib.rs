@@ -10,9 +10,9 @@ mod backoff;
 mod blocking;
 mod cache;
 pub mod health;
+pub mod host;
 pub mod process;
 mod tasks;
-pub mod host;
 
 pub use backoff::Backoff;
 pub use blocking::{BlockingError, BlockingQueue};

@@ -18,7 +18,11 @@ pub(super) enum Failure {
 }
 
 /// Evaluates `expression` and deducts its cost from `budget`.
-pub(super) fn eval(expression: &Expression, bindings: &Bindings<'_>, budget: &mut Budget) -> Result<Output, Failure> {
+pub(super) fn eval(
+    expression: &Expression,
+    bindings: &Bindings<'_>,
+    budget: &mut Budget,
+) -> Result<Output, Failure> {
     let program = expression.program.as_ref().map_err(|error| Failure::Compilation(error.to_string()))?;
     program.eval(bindings, budget).map_err(|error| match error {
         EvalError::BudgetExhausted => Failure::BudgetExhausted,

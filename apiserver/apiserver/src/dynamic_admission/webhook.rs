@@ -142,11 +142,14 @@ impl Webhook {
             return Ok(Some(found));
         }
         let activation = Activation::new(context, request, &found).await?;
-        let all_hold = |activation: &Activation| expression::all_hold(&self.conditions, &activation.bindings());
+        let all_hold =
+            |activation: &Activation| expression::all_hold(&self.conditions, &activation.bindings());
         match activation.evaluate(&context.call.account, all_hold).await? {
             Ok(holds) => Ok(holds.then_some(found)),
             Err(_) if self.fails_open => Ok(None),
-            Err(failure) => Err(ApiError::forbidden(&request.group_resource(), &request.name, failure.to_string())),
+            Err(failure) => {
+                Err(ApiError::forbidden(&request.group_resource(), &request.name, failure.to_string()))
+            }
         }
     }
 

@@ -42,7 +42,9 @@ pub(super) async fn serve(
     let body = if call.info.is_mutating() { read_body(body, None).await? } else { Bytes::new() };
     loop {
         let result = match prepare(server, call, body.len()).await {
-            Ok(()) => backends.serve(server, call, Request::from_parts(parts, Body::from(body.clone()))).await,
+            Ok(()) => {
+                backends.serve(server, call, Request::from_parts(parts, Body::from(body.clone()))).await
+            }
             Err(error) => Err(error),
         };
         let is_rejected = match &result {
@@ -68,7 +70,8 @@ async fn prepare(server: &ServerState, call: &ApiCall, body_bytes: usize) -> Res
     let (info, account) = (&call.info, &call.account);
     let kind = call.catalog.resource(&info.group, &info.version, &info.resource);
     let named = if info.name.is_empty() { None } else { kind };
-    let stored_bytes = named.map_or(0, |kind| server.registry.stored_bytes(kind, &info.namespace, &info.name));
+    let stored_bytes =
+        named.map_or(0, |kind| server.registry.stored_bytes(kind, &info.namespace, &info.name));
     let bytes = body_bytes.max(stored_bytes);
     let is_copied = !info.is_mutating()
         && info.subresource.is_empty()
@@ -82,7 +85,8 @@ async fn prepare(server: &ServerState, call: &ApiCall, body_bytes: usize) -> Res
         account.require(decoded_bytes * MEMORY_PER_BYTE, bytes)?;
     }
     // For the same reason this cannot be left until the webhook is called, which it also is for the response.
-    if kind.is_some_and(|kind| matches!(kind.conversion, Conversion::External(_)) && kind.gvk != kind.storage) {
+    if kind.is_some_and(|kind| matches!(kind.conversion, Conversion::External(_)) && kind.gvk != kind.storage)
+    {
         account.enter_webhook()?;
     }
     let validates = matches!(info.verb.as_str(), "create" | "update" | "patch");
@@ -102,7 +106,11 @@ pub(super) async fn receive(call: &ApiCall, body: &mut Body) -> Result<(), ApiEr
 
 /// Charges the state of a long-running request, which limits the number of a tenant's streams. Room remains for
 /// the largest event, so that those that are open can always make progress.
-pub(super) async fn open_stream(call: &ApiCall, is_aggregated: bool, query_bytes: usize) -> Result<Charge, ApiError> {
+pub(super) async fn open_stream(
+    call: &ApiCall,
+    is_aggregated: bool,
+    query_bytes: usize,
+) -> Result<Charge, ApiError> {
     let base = if call.info.verb == "watch" && !is_aggregated { WATCH_BYTES } else { CONNECTION_BYTES };
     call.account.charge(Purpose::Stream, base + query_bytes * MEMORY_PER_QUERY_BYTE, BODY_BYTES_MAX).await
 }

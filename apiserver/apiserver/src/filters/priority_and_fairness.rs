@@ -76,15 +76,19 @@ pub(super) async fn acquire(
     if !takes_seats(info) {
         return Ok(());
     }
-    let Class { schema, level, .. } = outcome.class.as_ref().expect("invariant: `open` has classified the request");
+    let Class { schema, level, .. } =
+        outcome.class.as_ref().expect("invariant: `open` has classified the request");
     let distinguisher = schema.distinguisher(user, info).to_owned();
     let mut tenant = Arc::clone(&account.owner.tenant);
     // These act on behalf of all tenants, so the work that one tenant causes must not take all their seats.
     if is_component(user) || user.service_account_name().is_some_and(|(found, _)| found == "kube-system") {
         tenant = format!("{tenant} for {distinguisher}").into();
     }
-    let bytes =
-        if level.is_exempt() { 0 } else { listed_bytes(server, &call.catalog, info, &call.query).unwrap_or(0) };
+    let bytes = if level.is_exempt() {
+        0
+    } else {
+        listed_bytes(server, &call.catalog, info, &call.query).unwrap_or(0)
+    };
     let request = Request {
         schema: Arc::clone(&schema.name),
         distinguisher,

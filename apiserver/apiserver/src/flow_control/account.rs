@@ -70,7 +70,8 @@ impl Account {
         timeout: Duration,
     ) -> Result<Account, ApiError> {
         let holder = Holder { memory: Arc::clone(&control.memory), owner: owner.clone() };
-        let state = State { seats: None, held: Charge::default(), objects: Purpose::Objects, shortfall: None };
+        let state =
+            State { seats: None, held: Charge::default(), objects: Purpose::Objects, shortfall: None };
         let mut account = Account {
             cpu: Arc::new(cpu::Client::new(Arc::clone(&control.cpu), owner.clone(), !is_exempt)),
             owner,
@@ -120,7 +121,12 @@ impl Account {
 
     /// Charges `bytes` once there is room for `headroom` more. Fails with 429 if that takes too long. The caller
     /// must not hold memory that is not charged.
-    pub(crate) async fn charge(&self, purpose: Purpose, bytes: usize, headroom: usize) -> Result<Charge, ApiError> {
+    pub(crate) async fn charge(
+        &self,
+        purpose: Purpose,
+        bytes: usize,
+        headroom: usize,
+    ) -> Result<Charge, ApiError> {
         let amounts = Amounts::of(purpose, bytes.min(self.charge_max));
         self.take(Demand { amounts, headroom: Amounts::of(purpose, headroom) }).await
     }
@@ -128,7 +134,8 @@ impl Account {
     /// Charges `bytes` only if that leaves room for the largest charge. It is for memory that the caller can do
     /// without.
     pub(crate) fn charge_if_spare(&self, purpose: Purpose, bytes: usize) -> Option<Charge> {
-        let demand = Demand { amounts: Amounts::of(purpose, bytes), headroom: Amounts::of(purpose, self.charge_max) };
+        let demand =
+            Demand { amounts: Amounts::of(purpose, bytes), headroom: Amounts::of(purpose, self.charge_max) };
         self.try_take(demand).ok()
     }
 

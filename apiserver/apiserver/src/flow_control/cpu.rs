@@ -126,7 +126,8 @@ impl Client {
             let turn = self.turn().await;
             let polled = poll_fn(|context| {
                 let started = thread_cpu_time();
-                let polled = tokio::task::block_in_place(|| interrupt.scope(|| Pin::new(&mut work).poll(context)));
+                let polled =
+                    tokio::task::block_in_place(|| interrupt.scope(|| Pin::new(&mut work).poll(context)));
                 let spent = thread_cpu_time().saturating_sub(started);
                 self.pool.record(&self.owner.tenant, spent, self.is_announced.load(Ordering::Relaxed));
                 Poll::Ready(polled)
@@ -208,7 +209,13 @@ struct Tenant {
 
 impl Tenant {
     fn new(now: Instant) -> Tenant {
-        Tenant { running: 0, users: VecDeque::new(), used: Duration::ZERO, unannounced: Duration::ZERO, updated: now }
+        Tenant {
+            running: 0,
+            users: VecDeque::new(),
+            used: Duration::ZERO,
+            unannounced: Duration::ZERO,
+            updated: now,
+        }
     }
 
     /// Returns what remains at `now` of CPU time that was recorded as of `updated`.
@@ -335,7 +342,10 @@ mod tests {
             queue.record(&"announced".into(), SLOW_STEP, true, now);
             queue.record(&"slow".into(), SLOW_STEP, false, now);
         }
-        assert_eq!(["busy", "announced", "slow"].map(|tenant| queue.has_been_slow(tenant)), [false, false, true]);
+        assert_eq!(
+            ["busy", "announced", "slow"].map(|tenant| queue.has_been_slow(tenant)),
+            [false, false, true]
+        );
         queue.record(&"other".into(), SLOW_STEP, false, now + 20 * DECAY);
         assert_eq!(queue.tenants.len(), 1);
     }

@@ -93,7 +93,9 @@ impl IndexMut<Purpose> for Amounts {
 /// The limit that stands in the way of a charge. The messages follow the name of the tenant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Exceeded {
-    #[error("has {held} of {limit} requests in progress, and one user gets three quarters; see --tenant-requests")]
+    #[error(
+        "has {held} of {limit} requests in progress, and one user gets three quarters; see --tenant-requests"
+    )]
     Requests { held: usize, limit: usize },
     #[error("holds {} MiB of {} MiB, and the rest is kept for its other users and purposes; see --tenant-memory", held / MIB, limit / MIB)]
     Share { held: usize, limit: usize },
@@ -173,7 +175,12 @@ impl Ledger {
 }
 
 /// Changes the entry of `name`, which exists only while it is not empty. Returns its previous value.
-fn update(entries: &mut HashMap<Arc<str>, Amounts>, name: &Arc<str>, added: Amounts, removed: Amounts) -> Amounts {
+fn update(
+    entries: &mut HashMap<Arc<str>, Amounts>,
+    name: &Arc<str>,
+    added: Amounts,
+    removed: Amounts,
+) -> Amounts {
     let entry = entries.entry(Arc::clone(name)).or_default();
     let before = *entry;
     *entry = before.plus(added).minus(removed);
@@ -236,7 +243,8 @@ mod tests {
     #[test]
     fn one_request_can_always_decode_and_everything_is_returned() {
         let (mut ledger, owner) = (ledger(), owner(0, 0));
-        let (stalled, objects) = (Amounts::of(Purpose::Stream, 192 * MIB), Amounts::of(Purpose::Objects, MIB));
+        let (stalled, objects) =
+            (Amounts::of(Purpose::Stream, 192 * MIB), Amounts::of(Purpose::Objects, MIB));
         ledger.record(&owner, stalled, Amounts::default());
         assert_eq!(saturate(&mut ledger, &owner, objects), 1);
         ledger.record(&owner, Amounts::default(), stalled.plus(objects));

@@ -235,7 +235,8 @@ mod tests {
         let queuing = Some(Queuing { queues: 4, ..QUEUING });
         let mut set = QueueSet { limit: Some(100), queuing, ..QueueSet::default() };
         let mut is_dispatched = |user: String| {
-            let request = Request { user: user.into(), ..Arc::into_inner(request("a", 0)).expect("one owner") };
+            let request =
+                Request { user: user.into(), ..Arc::into_inner(request("a", 0)).expect("one owner") };
             set.enqueue(&Arc::new(request)).is_ok() && set.dispatch().is_some()
         };
         assert_eq!((0..76).filter(|_| is_dispatched("slow".to_owned())).count(), 75);

@@ -35,8 +35,10 @@ impl Patch {
     /// Reads and parses the request body according to its `Content-Type`.
     pub(crate) async fn read(resource: &ResourceRequest<'_>, body: Body) -> Result<Patch, ApiError> {
         let patch = Patch::parse(resource, body::read_body(body, None).await?)?;
-        let (Patch::Json(value) | Patch::Merge(value) | Patch::Strategic(value) | Patch::Apply { config: value, .. }) =
-            &patch;
+        let (Patch::Json(value)
+        | Patch::Merge(value)
+        | Patch::Strategic(value)
+        | Patch::Apply { config: value, .. }) = &patch;
         resource.call.account.require_for(value)?;
         Ok(patch)
     }

@@ -102,8 +102,10 @@ impl Source {
             return Ok(Source { watch, paged: None, initial_memory: Some(memory) });
         }
         let at = ReadAt::Exact(watch.skip_initial());
-        let options = ListOptions { labels: options.labels, fields: options.fields, at, ..ListOptions::default() };
-        let paged = Items::paged(&resource.server.registry, resource.kind, resource.namespace(), options, size);
+        let options =
+            ListOptions { labels: options.labels, fields: options.fields, at, ..ListOptions::default() };
+        let paged =
+            Items::paged(&resource.server.registry, resource.kind, resource.namespace(), options, size);
         // The headroom is for the events, without which no watch would get through its page.
         let memory = account.charge(Purpose::Stream, size.page().min(size.total), BODY_BYTES_MAX).await?;
         Ok(Source { watch, paged: Some(paged), initial_memory: Some(memory) })
@@ -182,7 +184,8 @@ fn encode_events(
             }
         }
     }
-    let state = State { source, encoder, is_first: true, _running: GaugeGuard::new(&metrics.watches), metrics };
+    let state =
+        State { source, encoder, is_first: true, _running: GaugeGuard::new(&metrics.watches), metrics };
     stream::unfold(Some(Box::new(state)), move |state| {
         let account = Arc::clone(&account);
         // Selectors may have to decode any number of objects before one matches.

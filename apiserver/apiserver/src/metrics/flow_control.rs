@@ -73,7 +73,10 @@ impl FlowControlMetrics {
         let help = "Requests rejected for lack of memory, or because their tenant had too many";
         let over_budget = registered(registry, "apiserver_rejected_requests", help, Counter::default());
         let memory = [
-            ("xebec_request_memory_bytes", "Memory that requests hold beyond their tenants' guaranteed parts"),
+            (
+                "xebec_request_memory_bytes",
+                "Memory that requests hold beyond their tenants' guaranteed parts",
+            ),
             ("xebec_request_memory_limit_bytes", "The value of --request-memory"),
         ];
         let memory = memory.map(|(name, help)| registered(registry, name, help, Gauge::default()));

@@ -24,8 +24,8 @@ pub(crate) async fn read_body(mut body: Body, account: Option<&Account>) -> Resu
     }
     let mut content = Vec::new();
     while let Some(frame) = body.frame().await {
-        let frame =
-            frame.map_err(|error| ApiError::bad_request(format!("failed to read the request body: {error}")))?;
+        let frame = frame
+            .map_err(|error| ApiError::bad_request(format!("failed to read the request body: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         let length = content.len() + data.len();
         if length > BODY_BYTES_MAX {

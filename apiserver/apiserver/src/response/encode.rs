@@ -190,12 +190,13 @@ impl Encoder {
         if items.is_done() {
             return Ok(response::bytes(StatusCode::OK, MEDIA_TYPE, start));
         }
-        let rest = self.later_chunks(items, Some(list)).zip(stream::iter(lengths)).map(|(encoded, length)| {
-            match encoded? {
-                encoded if encoded.len() == length => Ok(encoded),
-                _ => Err(ApiError::internal("a conversion webhook gave two results for one object")),
-            }
-        });
+        let rest =
+            self.later_chunks(items, Some(list)).zip(stream::iter(lengths)).map(|(encoded, length)| {
+                match encoded? {
+                    encoded if encoded.len() == length => Ok(encoded),
+                    _ => Err(ApiError::internal("a conversion webhook gave two results for one object")),
+                }
+            });
         Ok(response::streamed_list(MEDIA_TYPE, stream::iter([Ok(start)]).chain(rest)))
     }
 

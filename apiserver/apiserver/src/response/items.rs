@@ -28,7 +28,8 @@ impl Size {
     pub(crate) fn of(lengths: impl Iterator<Item = usize>) -> Size {
         let mut size = Size::default();
         for length in lengths {
-            size = Size { count: size.count + 1, total: size.total + length, largest: size.largest.max(length) };
+            size =
+                Size { count: size.count + 1, total: size.total + length, largest: size.largest.max(length) };
         }
         size
     }

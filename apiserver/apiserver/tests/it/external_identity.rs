@@ -91,7 +91,8 @@ async fn expressions_of_policies_wait_for_the_provider() {
     let api = Api::configured(|config| config.authorizer_chain = Some(Arc::new(Provider))).await;
     let expression = "authorizer.requestResource.check('get').allowed() && !authorizer.requestResource.check('create').allowed()";
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"], "resources": ["configmaps"]});
-    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": expression}]});
+    let policy =
+        json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": expression}]});
     let binding = json!({"policyName": "a", "validationActions": ["Deny"]});
     for (plural, spec) in [("policies", policy), ("policybindings", binding)] {
         let path = format!("/apis/admissionregistration.k8s.io/v1/validatingadmission{plural}");

@@ -28,12 +28,14 @@ fn config_map(name: &str, bytes: usize) -> String {
 
 /// Posts `body` without a length, in ten pieces that arrive `interval` apart.
 async fn post_slowly(mut client: InProcess, path: &str, body: String, interval: Duration) -> Response<Body> {
-    let pieces: Vec<_> = body.as_bytes().chunks(body.len().div_ceil(10)).map(Bytes::copy_from_slice).collect();
+    let pieces: Vec<_> =
+        body.as_bytes().chunks(body.len().div_ceil(10)).map(Bytes::copy_from_slice).collect();
     let pieces = stream::iter(pieces).then(move |piece| async move {
         sleep(interval).await;
         Ok::<_, Infallible>(piece)
     });
-    let Ok(response) = client.call(Request::post(path).body(Body::from_stream(pieces)).expect("a request")).await;
+    let Ok(response) =
+        client.call(Request::post(path).body(Body::from_stream(pieces)).expect("a request")).await;
     response
 }
 
@@ -128,7 +130,8 @@ async fn a_webhook_can_call_back_while_its_operator_has_more_writes_than_seats_a
             let mut review: Value = serde_json::from_slice(request.body()).expect("a review");
             let path = format!("{CONFIG_MAPS}?dryRun=All");
             let reply = send_as(&client, Method::POST, &path, &[], &config_map("callback", 100_000)).await;
-            review["response"] = json!({"uid": review["request"].take()["uid"], "allowed": reply.code == 201});
+            review["response"] =
+                json!({"uid": review["request"].take()["uid"], "allowed": reply.code == 201});
             json_response(&review)
         }
     })
@@ -143,6 +146,8 @@ async fn a_webhook_can_call_back_while_its_operator_has_more_writes_than_seats_a
         .await
         .expect(201);
     let operator = operator.get_or_init(|| tenant(&api, 0));
-    let create = async |n| send_as(operator, Method::POST, CONFIG_MAPS, &[], &config_map(&format!("c{n}"), 200_000)).await.code;
+    let create = async |n| {
+        send_as(operator, Method::POST, CONFIG_MAPS, &[], &config_map(&format!("c{n}"), 200_000)).await.code
+    };
     assert_eq!(join_all((0..12).map(create)).await, [201; 12]);
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use apiserver::{InProcess, Limits};
-use axum::body::Body;
 use auth::UserInfo;
+use axum::body::Body;
 use http::{Method, Response};
 use http_body_util::BodyExt;
 use serde_json::json;
@@ -54,7 +54,10 @@ pub(crate) async fn assert_names_limit(response: Response<Body>, flag: &str) {
     assert_eq!(response.headers()["retry-after"], "1");
     let status = response.into_body().collect().await.expect("a body").to_bytes();
     let status = String::from_utf8_lossy(&status);
-    assert!(status.contains("Too many requests, please try again later") && status.contains(flag), "{status}");
+    assert!(
+        status.contains("Too many requests, please try again later") && status.contains(flag),
+        "{status}"
+    );
 }
 
 /// Starts lists as the service accounts that `account` numbers, without reading them, until the limit of `flag`
@@ -171,7 +174,8 @@ async fn small_unsent_watch_events_are_bounded_too() {
     let path = format!("{CONFIG_MAPS}?watch=1");
     let mut unsent = Vec::new();
     for _ in 0..400 {
-        let event = async { call(&tenant(&api, 0), Method::GET, &path, &[], "").await.into_body().frame().await };
+        let event =
+            async { call(&tenant(&api, 0), Method::GET, &path, &[], "").await.into_body().frame().await };
         let Ok(chunk) = tokio::time::timeout(Duration::from_secs(1), event).await else { break };
         unsent.push(chunk.expect("a frame").expect("no error").into_data().expect("data"));
     }

@@ -16,11 +16,13 @@ use cluster::flags::components::ComponentArgs;
 use cluster::flags::networking::NetworkingArgs;
 use cluster::flags::node_monitor::NodeMonitorArgs;
 use cluster::process::current_thread_runtime;
+use component_base::host::Host;
 use local::cleanup;
 use local::host_network::{free_number, wait_for_claim};
 use local::lifecycle::{lock, run_cluster};
 use local::processes::Process;
 use local::progress::Progress;
+use master::LimitArgs;
 use nix::unistd::Uid;
 use serde_json::{Value, json};
 
@@ -76,10 +78,13 @@ pub(crate) struct Up {
     networking: NetworkingArgs,
     #[command(flatten)]
     components: ComponentArgs,
+    #[command(flatten)]
+    limits: Box<LimitArgs>,
 }
 
 /// Runs `xebec up`.
 pub(crate) fn run(up: &Up) -> Result<()> {
+    up.limits.resolve(Host::detect())?;
     if up.detach && !up.supervisor {
         return detach(up);
     }
@@ -261,6 +266,7 @@ fn master_process(up: &Up, cluster_dir: &ClusterDir, master: &Master) -> Process
     }
     let grace = format!("{}ms", up.nodes.node_monitor_grace_period.as_millis());
     args.extend(["--node-monitor-grace-period".to_owned(), grace]);
+    args.extend(up.limits.to_args());
     if up.audit_log {
         let path = cluster_dir.logs().join(format!("audit-{}.log", master.name));
         args.extend(["--audit-log-path".to_owned(), path.display().to_string()]);

@@ -38,7 +38,11 @@ pub(super) struct Evaluator<'a> {
 }
 
 impl<'a> Evaluator<'a> {
-    fn new(activation: &'a Activation, invocation: &'a Invocation, namespace: Option<&'a Value>) -> Evaluator<'a> {
+    fn new(
+        activation: &'a Activation,
+        invocation: &'a Invocation,
+        namespace: Option<&'a Value>,
+    ) -> Evaluator<'a> {
         let mut bindings = activation
             .bindings()
             .optional("namespaceObject", namespace)

@@ -61,7 +61,8 @@ pub(super) async fn invoke(
     }
     let mut changed = false;
     for index in 0..policy.expressions.mutations.len() {
-        let work = |evaluator: &Evaluator<'_>| patch(evaluator, index, context.call.catalog.body_schema(&found.gvk));
+        let work =
+            |evaluator: &Evaluator<'_>| patch(evaluator, index, context.call.catalog.body_schema(&found.gvk));
         match evaluate(context, request, invocation, work).await? {
             Ok(Some(patched)) => changed |= found.accept(context, request, patched).await?,
             Ok(None) => {}
@@ -86,14 +87,11 @@ fn patch(
             patched => patched.map_err(MutationError::JsonPatch)?,
         }
     } else {
-        apply::merge_unowned(evaluator.object, &patch, schema.ok_or(MutationError::NoSchema)?).map_err(|error| MutationError::Merge(error.to_string()))?
+        apply::merge_unowned(evaluator.object, &patch, schema.ok_or(MutationError::NoSchema)?)
+            .map_err(|error| MutationError::Merge(error.to_string()))?
     };
     // Each mutation is bounded, but a series of them could otherwise grow the object without limit.
-    if weight::of(&patched) > weight::MAX {
-        Err(MutationError::TooLarge)
-    } else {
-        Ok(Some(patched))
-    }
+    if weight::of(&patched) > weight::MAX { Err(MutationError::TooLarge) } else { Ok(Some(patched)) }
 }
 
 /// Returns upstream's error, which has the code of Forbidden and the reason Invalid.

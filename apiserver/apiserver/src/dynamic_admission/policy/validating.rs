@@ -34,8 +34,9 @@ struct Verdict {
 
 fn decide(evaluator: &Evaluator<'_>) -> Verdict {
     let (policy, mut verdict) = (evaluator.policy, Verdict::default());
-    let error =
-        |index, failure: expression::Failure| policy.fails_closed().then(|| Failure { index, message: failure.to_string(), reason: Value::Null });
+    let error = |index, failure: expression::Failure| {
+        policy.fails_closed().then(|| Failure { index, message: failure.to_string(), reason: Value::Null })
+    };
     match evaluator.matches() {
         Ok(true) => {}
         Ok(false) => return verdict,
