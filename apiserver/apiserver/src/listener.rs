@@ -26,8 +26,7 @@ use crate::filters::{FilterChain, OnAuthenticated};
 use crate::flow_control::tenant_of;
 use crate::tasks::Tasks;
 
-/// Maximum number of concurrent connections across all listeners. An HTTP/2 client needs only one.
-const CONNECTIONS_MAX: usize = 4096;
+/// The number of connections that are allowed however low the open-file limit is.
 const CONNECTIONS_MIN: usize = 16;
 /// The connections take at most one in this many file descriptors. The store, the etcd API and the connections
 /// that requests open to kubelets and webhooks need the others.
@@ -44,8 +43,11 @@ const HEADERS_TIMEOUT: Duration = Duration::from_secs(120);
 /// after their sum.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of concurrent HTTP/2 streams per connection.
-const STREAMS_MAX: u32 = 250;
+/// The body that a client may send on one HTTP/2 stream before its request reads it. The window of the connection
+/// is the sum of these, so that requests that wait in a queue cannot stall the others.
+const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
+/// The largest window that HTTP/2 allows (RFC 9113, section 6.9.1).
+const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// The data of one HTTP/2 stream that is buffered for a client that does not read.
 const STREAM_BUFFER_BYTES: usize = 128 * 1024;
 
@@ -108,15 +110,15 @@ pub(crate) struct Acceptor {
 }
 
 /// Returns the limits for a process that may open `descriptors` files, or any number.
-fn connection_limits(descriptors: Option<u64>) -> ConnectionLimits {
+fn connection_limits(descriptors: Option<u64>, max_connections: usize) -> ConnectionLimits {
     let descriptors = descriptors.and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX);
-    let shared = (descriptors / DESCRIPTORS_PER_CONNECTION).clamp(CONNECTIONS_MIN, CONNECTIONS_MAX);
+    let shared = (descriptors / DESCRIPTORS_PER_CONNECTION).max(CONNECTIONS_MIN).min(max_connections);
     let reserved = descriptors.saturating_sub(UNRESERVED_DESCRIPTORS).min(RESERVED_MAX);
     // A single host cannot starve the others.
-    ConnectionLimits { shared, per_address: shared / 4 * 3, reserved }
+    ConnectionLimits { shared, per_address: shared - shared / 4, reserved }
 }
 
-fn http_server(tasks: &Tasks) -> HttpServer {
+fn http_server(tasks: &Tasks, streams: u32) -> HttpServer {
     let owner = tasks.clone();
     let mut http = HttpServer::new(Executor::Tracked(Arc::new(move |task| owner.spawn(task))));
     http.drain = tasks.stop.clone();
@@ -124,7 +126,9 @@ fn http_server(tasks: &Tasks) -> HttpServer {
     http.options.http1().header_read_timeout(HEADERS_TIMEOUT);
     http.options
         .http2()
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(streams)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(streams.saturating_mul(STREAM_WINDOW_BYTES).min(WINDOW_BYTES_MAX))
         .max_send_buf_size(STREAM_BUFFER_BYTES)
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
@@ -133,8 +137,9 @@ fn http_server(tasks: &Tasks) -> HttpServer {
 
 impl Acceptor {
     pub(crate) fn new(chain: Arc<FilterChain>, tls: Tls) -> Arc<Acceptor> {
-        let connections = Connections::new(connection_limits(getrlimit(Resource::Nofile).current));
-        let http = http_server(&chain.server.tasks);
+        let (limits, descriptors) = (chain.server.flow_control.limits, getrlimit(Resource::Nofile).current);
+        let connections = Connections::new(connection_limits(descriptors, limits.max_connections));
+        let http = http_server(&chain.server.tasks, limits.http2_max_streams_per_connection);
         Arc::new(Acceptor { chain, tls: RwLock::new(tls), connections, http })
     }
 
@@ -206,7 +211,7 @@ mod tests {
 
     #[test]
     fn connection_limits_follow_the_open_file_limit() {
-        let limits = [Some(1024), Some(20_000), None].map(connection_limits);
+        let limits = [Some(1024), Some(20_000), None].map(|descriptors| connection_limits(descriptors, 4096));
         assert_eq!(limits.map(|limits| limits.shared), [256, 4096, 4096]);
         assert_eq!(limits.map(|limits| limits.reserved), [0, 7712, 32_768]);
     }

@@ -19,8 +19,8 @@ use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::ServingCertificates;
 use cluster::pki::reloading;
 use cluster::{files, process, systemd};
-use component_base::{Health, Tasks};
 use component_base::host::Host;
+use component_base::{Health, Tasks};
 use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use store::{Exit, Store};
@@ -192,7 +192,8 @@ async fn serve(
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
     let backups = Backups::new(config, &args.backup, &store)?;
     let server =
-        start_api_server(config, &store, encryption.clone(), &backups, audit, &identity, &health, limits).await?;
+        start_api_server(config, &store, encryption.clone(), &backups, audit, &identity, &health, limits)
+            .await?;
     let server = Arc::new(server);
     let _cas = follow_cas(server.clone(), &config.pki)?;
     server.publish_flags(args.published_flags.clone());

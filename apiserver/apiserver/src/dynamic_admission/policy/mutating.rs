@@ -1,7 +1,7 @@
 //! MutatingAdmissionPolicy: applies the patches of one invocation, each to the result of the one before.
 
 use admission::AdmissionRequest;
-use apimachinery::patch::{PatchError, apply, json_patch};
+use apimachinery::patch::{MergeError, PatchError, apply, json_patch};
 use apimachinery::{ApiError, Schema, StatusReason, object, weight};
 use cel::Budget;
 use serde_json::Value;
@@ -22,7 +22,7 @@ enum MutationError {
     #[error("error applying patch: the object has no schema")]
     NoSchema,
     #[error("error applying patch: {0}")]
-    Merge(String),
+    Merge(#[from] MergeError),
     #[error("the mutated object is too large")]
     TooLarge,
 }
@@ -87,8 +87,7 @@ fn patch(
             patched => patched.map_err(MutationError::JsonPatch)?,
         }
     } else {
-        apply::merge_unowned(evaluator.object, &patch, schema.ok_or(MutationError::NoSchema)?)
-            .map_err(|error| MutationError::Merge(error.to_string()))?
+        apply::merge_unowned(evaluator.object, &patch, schema.ok_or(MutationError::NoSchema)?)?
     };
     // Each mutation is bounded, but a series of them could otherwise grow the object without limit.
     if weight::of(&patched) > weight::MAX { Err(MutationError::TooLarge) } else { Ok(Some(patched)) }
