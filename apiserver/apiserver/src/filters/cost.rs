@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use kinds::Conversion;
 
 use crate::backends::Backends;
-use crate::flow_control::{CONNECTION_BYTES, Charge, Purpose};
+use crate::flow_control::{Account, CONNECTION_BYTES, Charge, Purpose, SMALL_BYTES};
 use crate::request::body::{BODY_BYTES_MAX, read_body};
 use crate::request::call::ApiCall;
 use crate::request::negotiate::Format;
@@ -21,6 +21,8 @@ use crate::state::ServerState;
 const MEMORY_PER_BYTE: usize = 16;
 /// The bytes that a `deletecollection` is assumed to decode at a time, since its objects are not known yet.
 const DELETE_COLLECTION_BYTES: usize = 1024 * 1024;
+/// The most that sending a shared document holds: the buffers of its connection and of gzip.
+const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
 /// Estimated memory of an idle watch.
 const WATCH_BYTES: usize = 10 * 1024;
 /// Estimated memory for each byte of the query of a stream, which keeps its selectors in parsed form.
@@ -55,6 +57,10 @@ pub(super) async fn serve(
             let response = result?;
             let is_complete = !response::is_streamed_list(&response);
             call.account.finish_handler(is_complete.then(|| response::length(&response)));
+            // A list has work left. Otherwise a review that is not read would hold a seat, and needs no role.
+            if call.info.verb != "list" {
+                call.account.release_seats();
+            }
             return Ok(response);
         }
         parts = Request::new(()).into_parts().0;
@@ -94,6 +100,17 @@ async fn prepare(server: &ServerState, call: &ApiCall, body_bytes: usize) -> Res
         account.offload().await;
     }
     account.offload_if_large(decoded_bytes).await;
+    Ok(())
+}
+
+/// Exchanges the seats of a request for a document, such as OpenAPI, for the memory that sending it takes. Anyone
+/// may request those, and need not read them.
+pub(super) async fn send_document(account: &Account, response: &Response<Body>) -> Result<(), ApiError> {
+    let bytes = response::length(response);
+    if bytes > SMALL_BYTES {
+        account.keep(account.charge(Purpose::Response, bytes.min(DOCUMENT_BYTES_MAX), 0).await?);
+        account.release_seats();
+    }
     Ok(())
 }
 

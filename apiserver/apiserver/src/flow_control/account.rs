@@ -112,6 +112,11 @@ impl Account {
         self.state.lock().seats = Some(ticket);
     }
 
+    /// Returns the seats before the request completes.
+    pub(crate) fn release_seats(&self) {
+        self.state.lock().seats = None;
+    }
+
     /// Returns the seats of a long-running request that has started, and stops counting it as in progress.
     pub(crate) fn start_stream(&self) {
         let mut state = self.state.lock();
@@ -243,7 +248,7 @@ impl Account {
         if let Ok(charge) = self.try_take(demand) {
             return Ok(charge);
         }
-        self.state.lock().seats = None;
+        self.release_seats();
         if let Ok(Ok(charge)) = tokio::time::timeout(self.patience, holder.enqueue(demand)).await {
             return Ok(charge);
         }

@@ -1,4 +1,4 @@
-//! Delivery of large responses: the request keeps its seat and memory until the last byte has been handed to the
+//! Delivery of large responses: the request keeps what it still holds until the last byte has been handed to the
 //! connection, and loses the response if the client does not read it in time.
 
 use std::io;

@@ -67,6 +67,24 @@ async fn senders_that_stall_hold_no_seats_and_only_their_own_requests() {
     assert!(stalled.iter().all(|response| response.status() == 504));
 }
 
+#[tokio::test(start_paused = true)]
+async fn unread_responses_that_need_no_role_hold_no_seats() {
+    let api = with_limits(0, 0, |limits| {
+        limits.max_requests_inflight = 0;
+        limits.max_mutating_requests_inflight = 4;
+    })
+    .await;
+    let review = json!({"spec": {"resourceAttributes": {"name": "x".repeat(100_000)}}}).to_string();
+    let mut unread = Vec::new();
+    for n in 0..10 {
+        let client = api.user(&format!("idle{n}"));
+        unread.push(call(&client, Method::POST, REVIEWS, &[], &review).await);
+        unread.push(call(&client, Method::GET, "/openapi/v3/apis/policy/v1", &[], "").await);
+    }
+    assert!(unread.iter().all(|response| response.status().is_success()));
+    send_as(&api.user("other"), Method::GET, CONFIG_MAPS, &[], "").await.expect(200);
+}
+
 /// Starts a server whose ConfigMaps, of very different sizes, exceed what a list may hold under [`small_share`].
 async fn with_large_collection() -> Api {
     let api = with_limits(7, 1_000_000, small_share).await;
