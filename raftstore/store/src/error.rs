@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use store_api::MemberId;
 use store_raft::StartError;
-use store_raft::transport::grpc::ListenError;
+use store_raft::transport::grpc::{AdminError, ListenError};
 
 /// A type-erased error from a callback.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -90,7 +90,7 @@ pub enum Error {
     PeersUnreachable(Vec<String>),
     /// The cluster did not apply a membership change.
     #[error("{0}")]
-    MembershipChange(String),
+    MembershipChange(AdminError),
     /// The replica could not be opened or started.
     #[error(transparent)]
     Replica(#[from] StartError),

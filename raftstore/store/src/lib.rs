@@ -21,7 +21,7 @@ pub use store_api::{
     Member, MemberId, MemberRole, OpResult, Range, RangeResult, ReadError, Revision, StoreHandle,
     StoreLeaseId, StoreStatus, Term, TxnResult, Value, Watch, WatchError, WatchItem, WriteError, WrittenAt,
 };
-pub use store_raft::transport::grpc::{ANONYMOUS, ListenError, PeerTls, TlsError, peer_name};
+pub use store_raft::transport::grpc::{ANONYMOUS, AdminError, ListenError, PeerTls, TlsError, peer_name};
 pub use store_raft::{Retention, StartError, TimeoutOverride};
 
 pub use crate::bootstrap::cluster::{Bootstrap, Cluster};

@@ -49,7 +49,7 @@ pub(crate) async fn first_cluster_info(auth: &PeerAuth, addresses: &[String]) ->
         match reply {
             Ok(info) if info.members.is_empty() => failures.push(format!("{address} has no members yet")),
             Ok(info) => return Ok(info),
-            Err(error) => failures.push(error),
+            Err(error) => failures.push(error.to_string()),
         }
     }
     Err(Error::PeersUnreachable(failures))

@@ -198,7 +198,7 @@ impl Admin {
         Ok(serde_json::from_slice(&body)?)
     }
 
-    /// Returns the version of the master at `url`, such as `v1.36.0+xebec.0.1.0`.
+    /// Returns the version of the master at `url`, such as `v1.36.0+xebec.0.2.0`.
     pub async fn version(&self, url: &str) -> Result<Value> {
         let (_, body) = self.send(get(&url.parse()?, "/version")?).await?;
         Ok(serde_json::from_slice::<Value>(&body)?["gitVersion"].take())

@@ -18,8 +18,9 @@ mod message;
 mod tls;
 mod traffic;
 
-pub use self::admin::{add_learner, fetch_cluster_info, has_quorum, remove_member};
+pub use self::admin::{AdminError, add_learner, fetch_cluster_info, has_quorum, remove_member};
 pub use self::client::TonicNet;
+pub use self::connection::ConnectError;
 pub use self::listener::{ListenError, PeerListener};
 pub use self::tls::{ANONYMOUS, PeerAuth, PeerTls, TlsError, peer_name};
 

@@ -81,7 +81,7 @@ pub(super) async fn rejoin(identity: &Identity, security: &PeerSecurity) -> Resu
                 Ok(info) if info.cluster_id != identity.cluster_id => foreign = Some(peer),
                 Ok(info) if info.members.is_empty() => {}
                 Ok(info) => responses.push(info),
-                Err(error) => tracing::debug!(peer = peer.name, error, "failed to fetch the member list"),
+                Err(error) => tracing::debug!(peer = peer.name, %error, "failed to fetch the member list"),
             }
         }
         let shows_wiped = |info: &&ClusterInfo| matches!(registration(local, info), Registration::Wiped(_));

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use store_api::{Member, MemberId};
-use store_env::{PeerMethod, PeerNet};
+use store_env::{PeerCallError, PeerMethod, PeerNet};
 use tokio::time::Instant;
 
 use crate::encoding::rpc::{self, ClusterInfo, MembershipCall, MembershipReply, ReadIndexReply};
 use crate::transport::grpc::client::{TonicNet, connect};
+use crate::transport::grpc::connection::ConnectError;
 use crate::transport::grpc::message::Call;
 use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth};
 
@@ -21,16 +22,35 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying after every member has been tried.
 const CHANGE_RETRY: Duration = Duration::from_millis(200);
 
+/// A failed administrative call.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    /// The member is unreachable.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    /// The member did not respond, or rejected the call.
+    #[error("{address}: {error}")]
+    Call {
+        /// The member's peer address.
+        address: String,
+        /// The failure.
+        error: PeerCallError,
+    },
+    /// No member applied a change in time. The field is the last reason that one gave.
+    #[error("failed to change the membership: {0}")]
+    NotApplied(String),
+}
+
 /// Fetches the cluster ID and member list from the member at `address`, without requiring a member ID.
 ///
 /// If members authenticate with per-member certificates, `auth` must hold the certificate of [`ANONYMOUS`].
 /// The responding member is verified by host name, because its ID is not known either.
-pub async fn fetch_cluster_info(auth: PeerAuth, address: &str) -> Result<ClusterInfo, String> {
+pub async fn fetch_cluster_info(auth: PeerAuth, address: &str) -> Result<ClusterInfo, AdminError> {
     let connection = connect(auth, None, ANONYMOUS, address).await?;
     let call = Call::new(ANONYMOUS, ANONYMOUS, PeerMethod::Introduce, Bytes::new());
     let reply = tokio::time::timeout(CLUSTER_INFO_TIMEOUT, connection.call(call)).await;
-    let reply = reply.map_err(|_| format!("{address}: request timed out"))?;
-    reply.and_then(|bytes| rpc::decode_reply(&bytes)).map_err(|error| format!("{address}: {error}"))
+    let info = reply.unwrap_or(Err(PeerCallError::Timeout)).and_then(|bytes| rpc::decode_reply(&bytes));
+    info.map_err(|error| AdminError::Call { address: address.to_owned(), error })
 }
 
 /// Returns whether one of the members has just confirmed its leadership with a quorum. `auth` and `cluster` are
@@ -53,7 +73,7 @@ pub async fn add_learner(
     cluster: &ClusterInfo,
     old: Option<MemberId>,
     new: &Member,
-) -> Result<(), String> {
+) -> Result<(), AdminError> {
     let net = TonicNet::in_cluster(cluster.cluster_id.clone(), ANONYMOUS, auth);
     let others: Vec<&Member> = cluster.members.iter().filter(|member| Some(member.id) != old).collect();
     // The old member owns the address until it is removed.
@@ -66,14 +86,18 @@ pub async fn add_learner(
 
 /// Removes a member, which may be the leader. `auth` and `cluster` are the argument and result of
 /// [`fetch_cluster_info`].
-pub async fn remove_member(auth: PeerAuth, cluster: &ClusterInfo, member: MemberId) -> Result<(), String> {
+pub async fn remove_member(
+    auth: PeerAuth,
+    cluster: &ClusterInfo,
+    member: MemberId,
+) -> Result<(), AdminError> {
     let net = TonicNet::in_cluster(cluster.cluster_id.clone(), ANONYMOUS, auth);
     let members: Vec<&Member> = cluster.members.iter().collect();
     change(&net, &members, &MembershipCall::Remove(member)).await
 }
 
 /// Sends a membership change to each member in turn until the leader has applied it.
-async fn change(net: &TonicNet, members: &[&Member], call: &MembershipCall) -> Result<(), String> {
+async fn change(net: &TonicNet, members: &[&Member], call: &MembershipCall) -> Result<(), AdminError> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let mut last_error = "no leader".to_owned();
     loop {
@@ -94,7 +118,7 @@ async fn change(net: &TonicNet, members: &[&Member], call: &MembershipCall) -> R
             }
         }
         if Instant::now() >= deadline {
-            return Err(format!("failed to change the membership: {last_error}"));
+            return Err(AdminError::NotApplied(last_error));
         }
         tokio::time::sleep(CHANGE_RETRY).await;
     }

@@ -16,7 +16,7 @@ use store_api::{Member, MemberId};
 use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
 use tokio::time::Instant;
 
-use crate::transport::grpc::connection::Connection;
+use crate::transport::grpc::connection::{ConnectError, Connection};
 use crate::transport::grpc::message::Call;
 use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth};
 use crate::transport::grpc::traffic::Traffic;
@@ -61,7 +61,7 @@ impl Lane {
 }
 
 /// A connection or connection attempt, shared by all callers.
-pub(super) type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>, String>>>;
+pub(super) type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>, ConnectError>>>;
 
 struct Slot {
     address: String,
@@ -148,7 +148,7 @@ impl TonicNet {
         let (number, connecting) = self.connecting(to, Lane::of(&body));
         let connection = match connecting.await {
             Ok(connection) => connection,
-            Err(reason) => return Err((PeerCallError::Unreachable(reason), Some(number))),
+            Err(error) => return Err((PeerCallError::Unreachable(error.to_string()), Some(number))),
         };
         let cluster = self.inner.cluster.clone();
         let call = Call { cluster, ..Call::new(self.inner.me, to.id, method, body) };
@@ -162,7 +162,7 @@ pub(super) async fn connect(
     from: Option<IpAddr>,
     to: MemberId,
     addresses: &str,
-) -> Result<Connection, String> {
+) -> Result<Connection, ConnectError> {
     let attempts =
         addresses.split(',').map(|address| Connection::open(auth.clone(), from, to, address).boxed());
     let (connection, _) = select_ok(attempts).await?;
@@ -189,7 +189,7 @@ impl PeerNet for TonicNet {
         let call = async {
             let connection = connect(auth, from, ANONYMOUS, &to.peer_address).await;
             let call = Call::new(self.inner.me, ANONYMOUS, PeerMethod::Introduce, Bytes::new());
-            connection.map_err(PeerCallError::Unreachable)?.call(call).await
+            connection.map_err(|error| PeerCallError::Unreachable(error.to_string()))?.call(call).await
         };
         tokio::time::timeout(timeout, call).await.unwrap_or(Err(PeerCallError::Timeout))
     }

@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 use tonic::Status;
 use transport::Stream;
 
-use crate::transport::grpc::message::{Call, PATH, Reply, framed, received};
+use crate::transport::grpc::message::{Call, PATH, ReceiveError, Reply, framed, received};
 use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth, host_name, peer_name, server_name};
 
 /// Timeout of the TCP handshake, which takes one round trip. A new attempt is as quick as a retransmitted SYN.
@@ -32,6 +32,14 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Maximum HTTP/2 frame size. Large enough to send a whole batch of entries in one system call.
 pub(crate) const FRAME_BYTES: u32 = 1 << 20;
+
+/// A failed attempt to connect. Every call that waits for the connection gets a copy.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{address}: {reason}")]
+pub struct ConnectError {
+    address: String,
+    reason: String,
+}
 
 /// An open connection, closed on drop.
 ///
@@ -58,22 +66,28 @@ impl Connection {
         from: Option<IpAddr>,
         to: MemberId,
         address: &str,
-    ) -> Result<Connection, String> {
-        let timed_out = |limit: Duration| format!("{address}: connect timed out after {limit:?}");
+    ) -> Result<Connection, ConnectError> {
+        let failed = |reason: &dyn std::fmt::Display| ConnectError {
+            address: address.to_owned(),
+            reason: reason.to_string(),
+        };
+        let timed_out = |limit: Duration| failed(&format_args!("connect timed out after {limit:?}"));
         let stream = tokio::time::timeout(CONNECT_TIMEOUT, dial(from, address))
             .await
             .map_err(|_| timed_out(CONNECT_TIMEOUT))?
-            .map_err(|error| format!("{address}: {error}"))?;
-        stream.set_nodelay(true).map_err(|error| error.to_string())?;
+            .map_err(|error| failed(&error))?;
+        stream.set_nodelay(true).map_err(|error| failed(&error))?;
         let secure = async {
             let (tls, name) = match auth {
                 PeerAuth::Plain => return Ok(Box::new(stream) as Stream),
                 PeerAuth::Member(tls) if to != ANONYMOUS => (tls, server_name(to)),
-                PeerAuth::Member(tls) | PeerAuth::Ca(tls) => (tls, host_name(address)?),
+                PeerAuth::Member(tls) | PeerAuth::Ca(tls) => {
+                    (tls, host_name(address).map_err(|error| failed(&error))?)
+                }
             };
             let secured =
                 transport::tls::handshake(tls.configs().client.clone(), name, Box::new(stream)).await;
-            secured.map_err(|error| format!("{address}: TLS handshake failed: {}", tls_failure(&error)))
+            secured.map_err(|error| failed(&format_args!("TLS handshake failed: {}", tls_failure(&error))))
         };
         let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, secure)
             .await
@@ -85,7 +99,7 @@ impl Connection {
             .enable_push(false)
             .handshake::<_, Bytes>(stream)
             .await
-            .map_err(|error| format!("{address}: HTTP/2 handshake failed: {error}"))?;
+            .map_err(|error| failed(&format_args!("HTTP/2 handshake failed: {error}")))?;
         let pings = connection.ping_pong().expect("invariant: the ping handle is taken only once");
         let peer_address = address.to_owned();
         let driver = tokio::spawn(async move {
@@ -136,9 +150,9 @@ impl Connection {
         let (response, mut body) = send.send_request(request, false).map_err(unsent)?;
         let reply = match body.send_data(framed(&call), true) {
             Ok(()) => read_reply(response).await,
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         };
-        let reply = reply.map_err(PeerCallError::Refused)?;
+        let reply = reply.map_err(|error| PeerCallError::Refused(error.to_string()))?;
         self.timeouts.store(0, Ordering::Relaxed);
         reply.into_result()
     }
@@ -161,18 +175,14 @@ async fn dial(from: Option<IpAddr>, address: &str) -> std::io::Result<TcpStream>
 }
 
 /// Reads the reply to a call.
-async fn read_reply(response: ResponseFuture) -> Result<Reply, String> {
-    let failed = |error: h2::Error| error.to_string();
-    let (head, mut body) = response.await.map_err(failed)?.into_parts();
+async fn read_reply(response: ResponseFuture) -> Result<Reply, ReceiveError> {
+    let (head, mut body) = response.await?.into_parts();
     if let Some(reply) = received::<Reply>(&mut body).await? {
         return Ok(reply);
     }
     // A call that never reached the peer service gets only a gRPC status.
-    let status = body.trailers().await.map_err(failed)?.unwrap_or(head.headers);
-    Err(Status::from_header_map(&status).map_or_else(
-        || format!("HTTP status {}", head.status),
-        |status| format!("{:?}: {}", status.code(), status.message()),
-    ))
+    let status = body.trailers().await?.unwrap_or(head.headers);
+    Err(Status::from_header_map(&status).map_or(ReceiveError::Http(head.status), ReceiveError::Grpc))
 }
 
 /// Sends keepalive pings and completes when one fails or times out.

@@ -214,7 +214,7 @@ async fn reply_to(net: TonicNet, from: Option<MemberId>, call: Request<RecvStrea
     match message {
         Ok(Some(call)) => Ok(Reply::of(dispatch(net, from, call).await)),
         Ok(None) => Err(Status::internal("request has no message")),
-        Err(reason) => Err(Status::internal(reason)),
+        Err(error) => Err(Status::internal(error.to_string())),
     }
 }
 

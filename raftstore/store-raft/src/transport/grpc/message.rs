@@ -14,6 +14,22 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Size of the gRPC message prefix: a compression flag and a length.
 const HEAD_BYTES: usize = 5;
 
+/// Why a request or a reply could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReceiveError {
+    #[error(transparent)]
+    Stream(#[from] h2::Error),
+    #[error("message exceeds the size limit")]
+    TooLarge,
+    #[error("failed to decode message: {0}")]
+    Malformed(#[from] prost::DecodeError),
+    /// The call never reached the peer service.
+    #[error("{:?}: {}", .0.code(), .0.message())]
+    Grpc(tonic::Status),
+    #[error("HTTP status {0}")]
+    Http(http::StatusCode),
+}
+
 /// Encodes a length-prefixed gRPC message.
 pub(crate) fn framed(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
@@ -25,15 +41,14 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Reads one gRPC message from `body`. Returns `None` if the body has no message.
-pub(crate) async fn received<M: Message + Default>(body: &mut RecvStream) -> Result<Option<M>, String> {
-    let failed = |error: h2::Error| error.to_string();
+pub(crate) async fn received<M: Message + Default>(body: &mut RecvStream) -> Result<Option<M>, ReceiveError> {
     // Most messages arrive in a single frame, which is not copied.
     let (mut before, mut last) = (BytesMut::new(), Bytes::new());
     while let Some(chunk) = body.data().await {
-        let chunk = chunk.map_err(failed)?;
-        body.flow_control().release_capacity(chunk.len()).map_err(failed)?;
+        let chunk = chunk?;
+        body.flow_control().release_capacity(chunk.len())?;
         if before.len() + last.len() + chunk.len() > MESSAGE_BYTES_MAX {
-            return Err("message exceeds the size limit".to_owned());
+            return Err(ReceiveError::TooLarge);
         }
         before.put(std::mem::replace(&mut last, chunk));
     }
@@ -46,8 +61,7 @@ pub(crate) async fn received<M: Message + Default>(body: &mut RecvStream) -> Res
     if bytes.len() < HEAD_BYTES {
         return Ok(None);
     }
-    let message = M::decode(bytes.slice(HEAD_BYTES..));
-    message.map(Some).map_err(|error| format!("failed to decode message: {error}"))
+    Ok(Some(M::decode(bytes.slice(HEAD_BYTES..))?))
 }
 
 /// The request message.

@@ -136,10 +136,12 @@ pub(crate) fn server_name(id: MemberId) -> ServerName<'static> {
 }
 
 /// Returns the host part of `address` as a TLS server name.
-pub(crate) fn host_name(address: &str) -> Result<ServerName<'static>, String> {
+pub(crate) fn host_name(
+    address: &str,
+) -> Result<ServerName<'static>, rustls::pki_types::InvalidDnsNameError> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    ServerName::try_from(host.to_owned()).map_err(|error| format!("{address}: {error}"))
+    ServerName::try_from(host.to_owned())
 }
 
 /// Returns the member ID in a certificate that has already been verified against the peer CA.
