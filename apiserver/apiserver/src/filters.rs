@@ -284,7 +284,8 @@ impl FilterChain {
         request.extensions_mut().insert(Arc::clone(&call.proposals));
         let Ok(response) = account.run(self.routes.clone().oneshot(request).boxed()).await;
         if call.info.verb == "get" {
-            cost::send_document(&account, &response).await?;
+            let bytes = response::length(&response);
+            cost::send_document(&account, bytes).await?;
         }
         Ok(response)
     }

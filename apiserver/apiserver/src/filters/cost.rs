@@ -103,10 +103,9 @@ async fn prepare(server: &ServerState, call: &ApiCall, body_bytes: usize) -> Res
     Ok(())
 }
 
-/// Exchanges the seats of a request for a document, such as OpenAPI, for the memory that sending it takes. Anyone
+/// Exchanges the seats of a request for a document of `bytes`, such as OpenAPI, for the memory that sending it takes. Anyone
 /// may request those, and need not read them.
-pub(super) async fn send_document(account: &Account, response: &Response<Body>) -> Result<(), ApiError> {
-    let bytes = response::length(response);
+pub(super) async fn send_document(account: &Account, bytes: usize) -> Result<(), ApiError> {
     if bytes > SMALL_BYTES {
         account.keep(account.charge(Purpose::Response, bytes.min(DOCUMENT_BYTES_MAX), 0).await?);
         account.release_seats();
