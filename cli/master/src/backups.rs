@@ -196,6 +196,10 @@ impl ExtensionHandler for Backups {
         // A connection that cannot write does not poll its body, so the timeout needs a task.
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             while let Some(chunk) = chunks.next().await {
+                // An HTTP/2 client may take a run of empty frames for an attack.
+                if chunk.as_ref().is_ok_and(Bytes::is_empty) {
+                    continue;
+                }
                 if sender.send_timeout(chunk, STALL_TIMEOUT).await.is_err() {
                     break;
                 }

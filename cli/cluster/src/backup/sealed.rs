@@ -25,7 +25,7 @@ use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use registry::encryption::POLICY_KEY;
 use store::Revision;
 use store::backup::{Snapshot, State};
-use tokio_util::io::{ReaderStream, SyncIoBridge};
+use tokio::sync::mpsc;
 
 use crate::backup::cluster_keys::ClusterKeys;
 use crate::backup::recovery_key::{Recipient, RecoveryKey, STORE_KEY};
@@ -38,6 +38,8 @@ const LABEL_TAG: &str = "xebec-backup";
 const SNAPSHOT_ENTRY: &str = "store.snapshot";
 /// The plaintext size of a chunk of an age file.
 const CHUNK_BYTES: usize = 64 << 10;
+/// How far the encoder may run ahead of the reader of a backup.
+const CHUNKS_AHEAD: usize = 4;
 /// The size of the nonce after an age header, and of the tag after each chunk.
 const NONCE_BYTES: u64 = 16;
 const TAG_BYTES: u64 = 16;
@@ -69,6 +71,8 @@ impl age::Recipient for Label {
 
 /// Returns a backup of `snapshot` and of the PKI directory `pki`. It is encoded and encrypted on a blocking thread
 /// as it is read, a chunk at a time, and that thread ends once the stream is dropped. `files` reads the directory.
+///
+/// The stream starts with empty chunks, which show progress while the snapshot is measured.
 pub async fn seal(
     snapshot: Snapshot,
     pki: &Path,
@@ -76,12 +80,33 @@ pub async fn seal(
 ) -> Result<BoxStream<'static, io::Result<Bytes>>> {
     let pki = pki.to_owned();
     let sealer = files.run(move || Sealer::new(snapshot, &pki)).await??;
-    let (writer, reader) = tokio::io::duplex(2 * CHUNK_BYTES);
-    let mut writer = SyncIoBridge::new(writer);
-    let task = tokio::task::spawn_blocking(move || sealer.write(&mut writer));
-    // A failure only closes the pipe, and must not look like the end of the backup.
+    let (sender, mut receiver) = mpsc::channel(CHUNKS_AHEAD);
+    let task = tokio::task::spawn_blocking(move || sealer.write(&sender));
+    // A failure only closes the channel, and must not look like the end of the backup.
     let outcome = stream::once(async { task.await? }).try_filter_map(|()| std::future::ready(Ok(None)));
-    Ok(ReaderStream::with_capacity(reader, CHUNK_BYTES).chain(outcome).boxed())
+    Ok(stream::poll_fn(move |context| receiver.poll_recv(context))
+        .map(Ok::<Bytes, io::Error>)
+        .chain(outcome)
+        .boxed())
+}
+
+/// Sends each write to the stream of a backup, and fails once that has been dropped.
+struct Pipe<'a> {
+    sender: &'a mpsc::Sender<Bytes>,
+    /// Whether to send an empty chunk in place of the data.
+    discards: bool,
+}
+
+impl Write for Pipe<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let chunk = if self.discards { Bytes::new() } else { Bytes::copy_from_slice(data) };
+        self.sender.blocking_send(chunk).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
+        Ok(data.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The contents and the recipients of one backup.
@@ -103,9 +128,9 @@ impl Sealer {
         Ok(Sealer { snapshot, keys, operator, cluster })
     }
 
-    fn write(&self, out: &mut (dyn Write + Send)) -> io::Result<()> {
+    fn write(&self, sender: &mpsc::Sender<Bytes>) -> io::Result<()> {
         // A tar header precedes its entry and has its size. Encoding twice needs neither memory nor disk space.
-        let snapshot_bytes = self.snapshot.write_blocking(&mut io::sink())?;
+        let snapshot_bytes = self.snapshot.write_blocking(&mut Pipe { sender, discards: true })?;
         let head = self.archive_head(snapshot_bytes)?;
         let body_bytes = snapshot_bytes.next_multiple_of(TAR_BLOCK_BYTES) + 2 * TAR_BLOCK_BYTES;
         let label = Label(vec![
@@ -117,7 +142,7 @@ impl Sealer {
         ]);
         let recipients: [&dyn age::Recipient; 3] = [&self.operator.to_age(), &self.cluster.to_age(), &label];
         let encryptor = Encryptor::with_recipients(recipients.into_iter()).map_err(io::Error::other)?;
-        let mut out = encryptor.wrap_output(out)?;
+        let mut out = encryptor.wrap_output(Pipe { sender, discards: false })?;
         out.write_all(&head)?;
         if self.snapshot.write_blocking(&mut out)? != snapshot_bytes {
             return Err(io::Error::other("the snapshot changed its size"));
