@@ -241,6 +241,8 @@ fn malformed_patterns_are_reported_as_in_go() {
         ("a[b", "missing closing ]: `[b`"),
         ("*", "missing argument to repetition operator: `*`"),
         ("a**", "invalid nested repetition operator: `**`"),
+        ("a*+?", "invalid nested repetition operator: `*+?`"),
+        (r"a\", "trailing backslash at end of expression: ``"),
         ("a{2,1}", "invalid repeat count: `{2,1}`"),
         ("[b-a]", "invalid character class range: `b-a`"),
         (r"\p{None}", r"invalid character class range: `\p{None}`"),

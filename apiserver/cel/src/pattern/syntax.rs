@@ -125,6 +125,7 @@ impl Parser<'_> {
         let node = nodes.pop().ok_or_else(|| self.error("missing argument to repetition operator", start))?;
         // A flag group can separate two operators, and such chains would nest without limit.
         if self.counts().is_some() || matches!(node, Node::Repeat { .. }) {
+            self.eat("?");
             return Err(self.error("invalid nested repetition operator", start));
         }
         nodes.push(Node::Repeat { node: Box::new(node), min, max, is_greedy });
@@ -310,6 +311,9 @@ impl Parser<'_> {
     /// Consumes a character or an escape that stands for one.
     fn code_point(&mut self) -> Outcome<u32> {
         let start = self.rest;
+        if start == r"\" {
+            return Err(malformed("trailing backslash at end of expression", ""));
+        }
         let code_point = if self.eat(r"\") { self.escape() } else { self.next().map(u32::from) };
         code_point.ok_or_else(|| self.error("invalid escape sequence", start))
     }
