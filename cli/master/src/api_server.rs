@@ -38,18 +38,24 @@ use crate::secrets_encryption::SecretsEncryption;
 /// The time that in-flight requests are given to finish after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(2);
 
+/// The components of a master that its API server uses.
+pub(crate) struct Dependencies<'a> {
+    pub(crate) encryption: Arc<SecretsEncryption>,
+    pub(crate) backups: &'a Arc<Backups>,
+    pub(crate) audit: Option<Arc<dyn AuditSink>>,
+    pub(crate) identity: &'a Identity,
+    pub(crate) health: &'a Health,
+}
+
 /// Starts the API server on top of the local store member.
 #[allow(clippy::too_many_arguments, reason = "each is a separate component of the master")]
 pub(crate) async fn start_api_server(
     config: &MasterConfig,
     store: &Store,
-    encryption: Arc<SecretsEncryption>,
-    backups: &Arc<Backups>,
-    audit: Option<Arc<dyn AuditSink>>,
-    identity: &Identity,
-    health: &Health,
+    dependencies: Dependencies<'_>,
     limits: apiserver::Limits,
 ) -> Result<ApiServer> {
+    let Dependencies { encryption, backups, audit, identity, health } = dependencies;
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
     let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;

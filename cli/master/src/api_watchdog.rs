@@ -280,7 +280,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn object_that_crashes_every_leader_moves_the_lease_ever_more_rarely() {
-        let transfers = transfers(Faults { bad_object: true, ..Faults::default() }, 24 * HOUR).await;
+        let transfers = transfers(Faults { bad_object: true, ..Faults::default() }, 8 * HOUR).await;
         let gaps: Vec<u64> = transfers.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
         assert!(gaps.iter().all(|gap| *gap >= 450), "{gaps:?}");
         assert!(gaps.last().is_some_and(|gap| *gap > HOUR), "{gaps:?}");

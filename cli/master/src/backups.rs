@@ -110,7 +110,7 @@ impl Backups {
         let mut delay = self.interval.min(CHECK_INTERVAL);
         loop {
             tokio::time::sleep(delay).await;
-            let outcome = task.expect_within(stall_time, &dir, self.take_if_due(&task)).await;
+            let outcome = task.expect_within(stall_time, &dir, Box::pin(self.take_if_due(&task))).await;
             delay = task.report(outcome).unwrap_or(self.interval.min(CHECK_INTERVAL));
         }
     }

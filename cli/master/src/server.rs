@@ -28,7 +28,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::context::TokioContext;
 
-use crate::api_server::{follow_cas, start_api_server};
+use crate::api_server::{Dependencies, follow_cas, start_api_server};
 use crate::audit_log::{self, Limits};
 use crate::backups::Backups;
 use crate::etcd_api;
@@ -191,10 +191,14 @@ async fn serve(
     };
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
     let backups = Backups::new(config, &args.backup, &store)?;
-    let server =
-        start_api_server(config, &store, encryption.clone(), &backups, audit, &identity, &health, limits)
-            .await?;
-    let server = Arc::new(server);
+    let dependencies = Dependencies {
+        encryption: encryption.clone(),
+        backups: &backups,
+        audit,
+        identity: &identity,
+        health: &health,
+    };
+    let server = Arc::new(start_api_server(config, &store, dependencies, limits).await?);
     let _cas = follow_cas(server.clone(), &config.pki)?;
     server.publish_flags(args.published_flags.clone());
     server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
