@@ -130,7 +130,8 @@ impl Cluster {
             "objectSelector": {"matchExpressions": [{"key": "seat-holder", "operator": "DoesNotExist"}]},
         }]});
         let level = json!({"metadata": {"name": "narrow"}, "spec": {"type": "Limited", "limited": {
-            "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0, "limitResponse": {"type": "Queue"},
+            "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0,
+            "limitResponse": {"type": "Queue", "queuing": {"queues": 1, "handSize": 1, "queueLengthLimit": 10}},
         }}});
         let schema = json!({"metadata": {"name": "gated"}, "spec": {
             "priorityLevelConfiguration": {"name": "narrow"},
@@ -420,9 +421,9 @@ async fn interrupted_delete_collection_stops_and_counts_what_it_deleted() {
 async fn write_with_an_unknown_outcome_is_not_repeated() {
     let cluster = Cluster::start().await;
     cluster.store.loses_outcomes.store(true, Ordering::Relaxed);
-    let once = json!([{"op": "test", "path": "/data", "value": null}, {"op": "add", "path": "/data", "value": {"k": "v"}}]);
+    let patch = json!([{"op": "add", "path": "/data", "value": {"k": "v"}}]);
     for write in [
-        Write::new(Method::PATCH, "configmaps/a", once),
+        Write::new(Method::PATCH, "configmaps/a", patch),
         Write::new(Method::DELETE, "configmaps/a", json!({})),
     ] {
         let outcome = cluster.undisturbed(&cluster.namespace(&write).await, &write).await;
