@@ -7,13 +7,12 @@ use bytes::Bytes;
 use client::k8s_openapi::api::core::v1::Pod;
 use http::header::{CONNECTION, HOST, UPGRADE};
 use http::{Request, Response, StatusCode, Uri};
-use http_body_util::Empty;
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::net::TcpStream;
+use transport::BoxError;
 
 use crate::server::channels::{self, Received, STDERR, STDOUT, Upgrading};
 use crate::server::query::Query;
@@ -122,7 +121,7 @@ struct Backend {
 
 impl Backend {
     async fn open(url: &str, options: StreamOptions) -> Result<Backend, String> {
-        let (from, to) = tokio::io::split(TokioIo::new(dial(url).await?));
+        let (from, to) = tokio::io::split(TokioIo::new(dial(url).await.map_err(|error| error.to_string())?));
         let mut encoder = Encoder::new().map_err(|error| error.to_string())?;
         let mut backend = Backend {
             from,
@@ -214,33 +213,19 @@ impl Backend {
 }
 
 /// Connects to containerd's streaming server and upgrades the connection to SPDY.
-async fn dial(url: &str) -> Result<Upgraded, String> {
+async fn dial(url: &str) -> Result<Upgraded, BoxError> {
     let uri: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
     let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
-    let stream = TcpStream::connect(&authority).await.map_err(|error| format!("{authority}: {error}"))?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| error.to_string())?;
-    let upgrade = async {
-        let path = uri.path_and_query().map_or("/", |path| path.as_str());
-        let request = Request::post(path)
-            .header(HOST, &authority)
-            .header(CONNECTION, "Upgrade")
-            .header(UPGRADE, "SPDY/3.1")
-            .header("X-Stream-Protocol-Version", PROTOCOL)
-            .body(Empty::<Bytes>::new())
-            .map_err(|error| error.to_string())?;
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(format!("containerd responded with {}", response.status()));
-        }
-        hyper::upgrade::on(response).await.map_err(|error| error.to_string())
-    };
-    tokio::pin!(upgrade);
-    let connection = connection.with_upgrades();
-    tokio::select! {
-        upgraded = &mut upgrade => upgraded,
-        // The connection future completes when it hands over the upgraded stream.
-        _ = connection => upgrade.await,
+    let stream = transport::connector::dial(&authority).await?;
+    let request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
+        .header(HOST, &authority)
+        .header(CONNECTION, "Upgrade")
+        .header(UPGRADE, "SPDY/3.1")
+        .header("X-Stream-Protocol-Version", PROTOCOL)
+        .body(transport::Body::default())?;
+    let response = transport::client::send_over(stream, request).await?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Err(format!("containerd responded with {}", response.status()).into());
     }
+    Ok(hyper::upgrade::on(response).await?)
 }
