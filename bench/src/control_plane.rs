@@ -40,7 +40,7 @@ struct Target {
     #[arg(long, value_delimiter = ',')]
     pids: Vec<u32>,
     /// Directory for the results of all runs and their report.
-    #[arg(long, default_value = "bench-results")]
+    #[arg(long, default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Keep the objects that the benchmark creates.
     #[arg(long)]
@@ -84,6 +84,8 @@ pub struct Scale {
     failover: Option<String>,
 }
 
+const DEFAULT_DIR: &str = "bench-results";
+
 /// Runs `xebec bench api`. Returns `false` if any operation failed.
 pub fn run_api(options: &Api, out: &mut dyn Write) -> Result<bool> {
     let pods = options.pods as usize;
@@ -120,13 +122,14 @@ fn run(
     workloads: impl AsyncFnOnce(&Client, &mut Meter) -> Result<()>,
     out: &mut dyn Write,
 ) -> Result<bool> {
+    crate::results_dir::check(&target.dir, DEFAULT_DIR)?;
     let namespace = format!("xebec-bench-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
     let (dir, mut meter) = (target.dir.join(benchmark), Meter::new(&target.pids)?);
     let earlier = report::load(&dir)?;
     let version = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let client = Client::connect(target.kubeconfig.as_deref(), &namespace).await?;
         let version = client.get("/version").await?["gitVersion"].as_str().unwrap_or_default().to_owned();
-        eprintln!("measuring {} {version} with {size}, in namespace {namespace}", target.name);
+        eprintln!("measuring {} {version:?} with {size}, in namespace {namespace}", target.name);
         client.create("/api/v1/namespaces", &json!({"metadata": {"name": namespace}})).await?;
         // Not the default account, which exists only where controllers run.
         let account = json!({"metadata": {"name": client::SERVICE_ACCOUNT}});

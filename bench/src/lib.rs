@@ -13,6 +13,7 @@ pub mod footprint;
 mod html;
 pub mod pods;
 mod process;
+mod results_dir;
 pub mod store;
 mod table;
 mod up;

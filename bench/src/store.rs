@@ -54,7 +54,7 @@ pub struct Store {
     #[arg(long, value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     runs: Option<usize>,
     /// Directory for results and the report. Completed runs are not repeated.
-    #[arg(long, default_value = "bench-etcd")]
+    #[arg(long, default_value = DEFAULT_DIR)]
     dir: PathBuf,
     /// Start no new run after this many minutes; the next invocation resumes.
     #[arg(long)]
@@ -98,6 +98,8 @@ impl Store {
     }
 }
 
+const DEFAULT_DIR: &str = "bench-etcd";
+
 /// The JSON report.
 #[derive(Serialize)]
 struct Report<'a> {
@@ -108,6 +110,7 @@ struct Report<'a> {
 
 /// Runs the benchmark and writes the report. Returns `false` if any operation failed.
 pub fn run(options: &Store, start: Start, out: &mut dyn Write) -> Result<bool> {
+    crate::results_dir::check(&options.dir, DEFAULT_DIR)?;
     let (seconds, warm_up, keys, windows) =
         if options.full { (3.0, 0.7, 1_000_000, 7) } else { (1.0, 0.3, 100_000, 3) };
     let scale = Scale {

@@ -152,7 +152,7 @@ impl Meter {
         let Measurement { workload, per_second, p50_ms, p99_ms, .. } = &measurement;
         eprintln!("{workload:<32} {per_second:>9.1}/s  p50 {p50_ms:>9.2} ms  p99 {p99_ms:>9.2} ms");
         if let Some(error) = &measurement.first_error {
-            eprintln!("  {errors} operations failed; first error: {error}");
+            eprintln!("  {errors} operations failed; first error: {error:?}");
         }
         self.measurements.push(measurement);
         Ok(())

@@ -28,8 +28,10 @@ fn write_with_mode(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let temporary = Path::new(&temporary);
     let write = || {
         // Set the mode at creation: a descriptor opened before a later chmod would keep its access.
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(temporary)?;
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true).mode(mode);
+        // The user named `path`, not a link that someone has left beside it.
+        let mut file = options.custom_flags(nix::libc::O_NOFOLLOW).open(temporary)?;
         file.set_permissions(Permissions::from_mode(mode))?;
         file.write_all(content)?;
         file.sync_all()?;

@@ -37,7 +37,7 @@ pub(crate) fn members(status: &Value) -> Vec<(String, String)> {
 pub async fn discover(flags: &KubeconfigArgs) -> Result<Masters> {
     let file = flags.load()?;
     let api = Api::new(flags.config(file.clone())?, None);
-    let current = flags.context.as_ref().or(file.current_context.as_ref());
+    let current = flags.context.as_ref().filter(|name| !name.is_empty()).or(file.current_context.as_ref());
     let entries = file.contexts.iter().filter_map(|named| {
         let context = named.context.as_ref()?;
         let cluster = file.clusters.iter().find(|it| it.name == context.cluster)?.cluster.as_ref()?;

@@ -120,7 +120,7 @@ impl Printer {
             Format::Json => pretty_json(&value),
             Format::Yaml => format!("{}{}", if is_first { "" } else { "---\n" }, yaml::to_string(&value)),
             Format::Name => objects.iter().map(|object| title(object) + "\n").collect(),
-            Format::JsonPath(template) => template.render(&value)?,
+            Format::JsonPath(template) => return terminal::write_value(template.render(&value)?.as_bytes()),
             Format::JsonPathAsJson(template) => {
                 pretty_json(&template.matches(&value)?.into_iter().cloned().collect())
             }
@@ -135,7 +135,7 @@ impl Printer {
                     };
                     self.table.row(columns.iter().map(cell).collect::<Result<Vec<_>>>()?);
                 }
-                self.table.take()
+                return terminal::write(self.table.take());
             }
         })
     }
@@ -163,22 +163,34 @@ pub(crate) fn go_text(value: &Value) -> String {
     }
 }
 
-/// Adds the escapes of Go's encoder to JSON text. These characters occur only within strings.
-fn go_escaped(json: &str) -> String {
-    let escape =
-        |json: String, character: char| json.replace(character, &format!("\\u{:04x}", character as u32));
-    ['<', '>', '&', '\u{2028}', '\u{2029}'].into_iter().fold(json.to_owned(), escape)
+/// Adds the escapes of Go's encoder to JSON text, and those that `also` selects. It must select only characters that
+/// occur within strings.
+fn go_escaped(json: &str, also: fn(char) -> bool) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for character in json.chars() {
+        if also(character) || matches!(character, '<' | '>' | '&' | '\u{2028}' | '\u{2029}') {
+            escaped += &format!("\\u{:04x}", character as u32);
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
 /// Encodes a value byte for byte as kubectl does.
 pub(crate) fn compact_json(value: &Value) -> String {
-    go_escaped(&value.to_string())
+    go_escaped(&value.to_string(), |_| false)
 }
 
-/// Encodes a value as `kubectl -o json` does.
-pub(crate) fn pretty_json(value: &Value) -> String {
+/// Encodes a value as one line of output.
+pub(crate) fn json_line(value: &Value) -> String {
+    go_escaped(&value.to_string(), terminal::is_unsafe)
+}
+
+/// Encodes a value as `kubectl -o json` does, but with all control characters as `\u` escapes.
+pub fn pretty_json(value: &Value) -> String {
     let (mut bytes, indented) = (Vec::new(), serde_json::ser::PrettyFormatter::with_indent(b"    "));
     let written = value.serialize(&mut serde_json::Serializer::with_formatter(&mut bytes, indented));
     written.expect("invariant: a JSON value can be written to memory");
-    go_escaped(&String::from_utf8_lossy(&bytes)) + "\n"
+    go_escaped(&String::from_utf8_lossy(&bytes), terminal::is_unsafe) + "\n"
 }

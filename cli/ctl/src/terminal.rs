@@ -1,12 +1,18 @@
-//! Writing to the terminal: color, escaping, progress and prompts.
+//! Writing to the terminal: escaping, color, progress and prompts.
+//!
+//! Anyone who can write an object could otherwise send escape sequences to an administrator's terminal
+//! (CVE-2021-25743). kubectl escapes two characters in tables and descriptions; here every function escapes all
+//! control characters unless its documentation says otherwise.
 
+use std::fmt::{self, Display};
 use std::io::{IsTerminal, Write, stderr, stdin, stdout};
 
 use anyhow::Result;
 
 /// A text style. The discriminant is its SGR parameter.
 #[derive(Clone, Copy)]
-pub(crate) enum Color {
+#[allow(missing_docs, reason = "the names are the colors")]
+pub enum Color {
     Bold = 1,
     Red = 31,
     Green = 32,
@@ -22,14 +28,32 @@ fn takes_color(stream: &impl IsTerminal) -> bool {
 
 fn styled(color: Option<Color>, text: &str, stream: &impl IsTerminal) -> String {
     match color.filter(|_| takes_color(stream)) {
-        Some(color) => format!("\x1b[{}m{text}\x1b[0m", color as u8),
-        None => text.to_owned(),
+        Some(color) => format!("\x1b[{}m{}\x1b[0m", color as u8, escape(text)),
+        None => escape(text),
     }
 }
 
-/// Colors `text` if standard output is a terminal.
-pub(crate) fn paint(color: Option<Color>, text: &str) -> String {
-    styled(color, text, &stdout())
+/// Text for standard output, whose only escape sequences are the colors that this module has added.
+#[derive(Debug, Default)]
+pub struct Text(String);
+
+impl Text {
+    /// Appends `text`, in color if standard output is a terminal.
+    pub(crate) fn push(&mut self, color: Option<Color>, text: &str) {
+        self.0 += &styled(color, text, &stdout());
+    }
+}
+
+impl<T: AsRef<str>> From<T> for Text {
+    fn from(text: T) -> Text {
+        Text(escape(text.as_ref()))
+    }
+}
+
+impl Display for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
 }
 
 /// Returns the color of a word that names a state.
@@ -65,44 +89,76 @@ pub(crate) fn state_color(word: &str) -> Option<Color> {
 }
 
 /// Colors the words of `text` that name a state, if standard output is a terminal.
-pub fn highlight(text: &str) -> String {
-    let word = |piece: &str| {
+pub fn highlight(text: &str) -> Text {
+    let mut highlighted = Text::default();
+    for piece in text.split_inclusive(char::is_whitespace) {
         let word = piece.trim_end();
-        paint(state_color(word), word) + &piece[word.len()..]
-    };
-    text.split_inclusive(char::is_whitespace).map(word).collect()
+        highlighted.push(state_color(word), word);
+        highlighted.push(None, &piece[word.len()..]);
+    }
+    highlighted
 }
 
-/// Replaces the control characters with which an object could rewrite the screen, except tabs and line feeds.
-pub(crate) fn escape(text: &str) -> String {
+/// Returns whether a character can rewrite the screen or reorder a line: C0 except tab and line feed, DEL, C1, and
+/// Unicode's directional embeddings, overrides and isolates.
+pub(crate) fn is_unsafe(character: char) -> bool {
+    let is_directional = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    is_directional || (character.is_control() && !matches!(character, '\t' | '\n'))
+}
+
+/// Makes control characters visible, except tabs and line feeds: `^[` and `\r` as in kubectl, others as `\u{9b}`.
+pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
             '\x1b' => escaped.push_str("^["),
-            '\n' | '\t' => escaped.push(character),
-            _ if character.is_control() => escaped.extend(character.escape_default()),
+            _ if is_unsafe(character) => escaped.extend(character.escape_default()),
             _ => escaped.push(character),
         }
     }
     escaped
 }
 
+/// A writer that [escapes](escape) what it is given. A write must not end within a character.
+pub struct Escaping<W>(pub W);
+
+impl<W: Write> Write for Escaping<W> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.write_all(escape(&String::from_utf8_lossy(bytes)).as_bytes())?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// Writes to standard output.
-pub(crate) fn write(bytes: impl AsRef<[u8]>) -> Result<()> {
-    let mut out = stdout().lock();
-    out.write_all(bytes.as_ref())?;
-    Ok(out.flush()?)
+pub fn write(text: impl Into<Text>) -> Result<()> {
+    write_stream(text.into().0.as_bytes())
 }
 
 /// Writes a line to standard output.
-pub(crate) fn line(text: impl std::fmt::Display) -> Result<()> {
+pub fn line(text: impl Display) -> Result<()> {
     write(format!("{text}\n"))
 }
 
+/// Writes a value that a script may need byte for byte. It is escaped only if standard output is a terminal.
+pub fn write_value(bytes: &[u8]) -> Result<()> {
+    if stdout().is_terminal() { write(String::from_utf8_lossy(bytes)) } else { write_stream(bytes) }
+}
+
+/// Writes a container's output without escaping it.
+pub(crate) fn write_stream(bytes: &[u8]) -> Result<()> {
+    let mut out = stdout().lock();
+    out.write_all(bytes)?;
+    Ok(out.flush()?)
+}
+
 /// Writes a line to standard error.
-pub(crate) fn notice(color: Option<Color>, text: &str) {
+pub fn notice(color: Option<Color>, text: &str) {
     // There is nowhere to report a failure.
-    let _ = writeln!(stderr(), "{}", styled(color, &escape(text), &stderr()));
+    let _ = writeln!(stderr(), "{}", styled(color, text, &stderr()));
 }
 
 /// Writes a warning to standard error.
@@ -115,7 +171,7 @@ pub(crate) fn confirm(question: &str) -> Result<Option<bool>> {
     if !stdin().is_terminal() {
         return Ok(None);
     }
-    write!(stderr(), "{question} (y/N): ")?;
+    write!(stderr(), "{} (y/N): ", escape(question))?;
     let mut response = String::new();
     stdin().read_line(&mut response)?;
     Ok(Some(matches!(response.trim(), "y" | "Y" | "yes")))

@@ -1,7 +1,7 @@
 //! Flag groups that several subcommands share.
 
-pub(crate) mod backup_source;
 pub(crate) mod cluster;
 pub(crate) mod store_endpoint;
+pub(crate) mod verify;
 
 pub(crate) use ctl::point_in_time;

@@ -13,7 +13,7 @@ mod flags;
 mod output;
 mod settings;
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use clap::FromArgMatches;
@@ -57,6 +57,7 @@ fn main() -> ExitCode {
     };
     let filter = EnvFilter::try_from_env("XEBEC_LOG").unwrap_or_else(|_| EnvFilter::new(default_filter));
     tracing_subscriber::fmt()
+        .fmt_fields(output::log::EscapedFields)
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
@@ -68,6 +69,6 @@ fn main() -> ExitCode {
 
 fn fail(error: &anyhow::Error) -> ExitCode {
     // `{:#}` prints the whole chain of causes on one line.
-    let _ = writeln!(std::io::stderr(), "xebec: {error:#}");
+    ctl::terminal::notice(None, &format!("xebec: {error:#}"));
     ExitCode::FAILURE
 }

@@ -8,18 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use clap::{Arg, ArgMatches, Command};
-use cluster::bootstrap::local_cluster::{self, ClusterDir};
+use ctl::cluster_dirs;
 use serde_json::Value;
 
-const DEFAULT_FILE: &str = "/etc/xebec/config.yaml";
 const FILE_VARIABLE: &str = "XEBEC_CONFIG_FILE";
-/// The directory of a host's master, with that of its worker below it.
-pub(crate) const DEFAULT_DIR: &str = "/var/lib/xebec";
-const DEFAULT_WORKER_DIR: &str = "/var/lib/xebec/worker";
 const SERVERS: [&str; 3] = ["master", "worker", "store"];
 /// Flags that mark a child process of `xebec up`, which is independent of the host's settings.
 const LOCAL_CLUSTER_FLAGS: [&str; 2] = ["config", "cluster-id"];
@@ -33,67 +29,32 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
     let mut args: Vec<OsString> = std::env::args_os().collect();
     let words: Vec<String> = args.iter().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
     let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let explicit = env(FILE_VARIABLE).map(PathBuf::from);
-    let path = explicit.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
-    let read = || read(path, explicit.is_some());
-    let file = match configurable(&command, &words) {
-        Some(server) => {
-            let invalid = || format!("invalid settings in {} or the environment", path.display());
-            let file = read().with_context(invalid)?;
-            check_keys(&command, &file).with_context(invalid)?;
-            args.extend(flags(server, &words, &file, env).with_context(invalid)?.into_iter().map(Into::into));
-            file
-        }
-        // The file may hold a token and be unreadable for this user.
-        None => read().unwrap_or_default(),
-    };
+    if let Some(server) = configurable(&command, &words) {
+        let path = cluster_dirs::config_file();
+        let invalid = || format!("invalid settings in {} or the environment", path.display());
+        let file = read(&path, env(FILE_VARIABLE).is_some()).with_context(invalid)?;
+        check_keys(&command, &file).with_context(invalid)?;
+        args.extend(flags(server, &words, &file, env).with_context(invalid)?.into_iter().map(Into::into));
+    }
     if let Some(up) = command.find_subcommand("up").filter(|_| words.first().is_some_and(|word| word == "up"))
     {
         let added = flags(up, &words, &File::new(), env).context("invalid settings in the environment")?;
         args.extend(added.into_iter().map(Into::into));
     }
-    let from_env = env("XEBEC_DIR");
-    let host_dir = from_env.clone().or_else(|| file.get("dir")?.as_str().map(str::to_owned));
-    let local_dir = ClusterDir::new(Path::new(local_cluster::DEFAULT_DIR));
-    let local =
-        local_dir.is_ok_and(|dir| dir.cluster().exists()).then(|| local_cluster::DEFAULT_DIR.to_owned());
-    let installed = Path::new(DEFAULT_DIR).exists().then(|| DEFAULT_DIR.to_owned());
-    let existing = from_env.clone().or(local).or(host_dir.clone()).or(installed);
-    let command = command.mut_subcommands(|command| {
-        let dir = match command.get_name() {
-            "master" => host_dir.clone(),
-            "worker" => host_dir.as_ref().map(|dir| format!("{dir}/worker")),
-            "up" | "down" | "drill" => from_env.clone(),
-            _ => existing.clone(),
-        };
-        match dir {
-            // clap requires default values that live as long as the process.
-            Some(dir) => with_default_dir(command, dir.leak()),
-            None => command,
-        }
+    let host = cluster_dirs::host();
+    let command = command.mut_subcommands(|command| match command.get_name() {
+        "master" => with_default_dir(command, &host),
+        "worker" => with_default_dir(command, &host.join("worker")),
+        _ => command,
     });
     Ok(ctl::parse(command, args))
 }
 
-/// Returns the directory for a command whose `--dir` has no default value, by the same precedence.
-pub(crate) fn default_dir() -> PathBuf {
-    let env = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let local = PathBuf::from(local_cluster::DEFAULT_DIR);
-    let has_local = ClusterDir::new(&local).is_ok_and(|dir| dir.cluster().exists());
-    let file = read(&env(FILE_VARIABLE).unwrap_or_else(|| DEFAULT_FILE.into()), false).unwrap_or_default();
-    let configured = file.get("dir").and_then(Value::as_str).unwrap_or(DEFAULT_DIR);
-    env("XEBEC_DIR").or(has_local.then_some(local)).unwrap_or_else(|| configured.into())
-}
-
-/// Replaces the default of every `--dir` that names the directory of a cluster, a master or a worker.
-fn with_default_dir(command: Command, dir: &'static str) -> Command {
-    let defaults = [DEFAULT_DIR, DEFAULT_WORKER_DIR, local_cluster::DEFAULT_DIR];
-    let command = command.mut_args(|arg| {
-        let is_known =
-            arg.get_default_values().iter().any(|value| defaults.iter().any(|known| value == known));
-        if arg.get_long() == Some("dir") && is_known { arg.default_value(dir) } else { arg }
-    });
-    command.mut_subcommands(|command| with_default_dir(command, dir))
+fn with_default_dir(server: Command, dir: &Path) -> Command {
+    // clap requires default values that live as long as the process.
+    let dir: &'static Path = Box::leak(dir.into());
+    server
+        .mut_args(|arg| if arg.get_long() == Some("dir") { arg.default_value(dir.as_os_str()) } else { arg })
 }
 
 /// Returns the subcommand if `words` start a server to which the settings apply.

@@ -140,7 +140,7 @@ impl BackupFile {
         let newest = location.list().await?.into_iter().rfind(|name| series::parse_name(name).is_some());
         let file = location
             .join(&newest.with_context(|| format!("{location} has no scheduled backup; name a file"))?);
-        writeln!(io::stderr(), "using {file}")?;
+        writeln!(io::stderr(), "using {}", file.to_string().escape_debug())?;
         BackupFile::read(&file, options).await
     }
 

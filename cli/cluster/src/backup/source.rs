@@ -23,7 +23,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Returns an administrator's client for the cluster in `dir`, or for one of its masters.
-pub fn api_of(dir: &Path, master: Option<&str>) -> Result<Api> {
+fn api_of(dir: &Path, master: Option<&str>) -> Result<Api> {
     KubeconfigArgs::new(Some(ClusterDir::new(dir)?.admin_kubeconfig()), master.map(str::to_owned)).client()
 }
 

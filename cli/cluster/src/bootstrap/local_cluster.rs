@@ -14,8 +14,6 @@ use crate::networking::{API_PORT, Networking, PEER_PORT};
 
 /// The maximum number of clusters on one host. A cluster's number is the third octet of its addresses.
 pub const CLUSTERS_MAX: u8 = 64;
-/// The default cluster directory, relative to the working directory.
-pub const DEFAULT_DIR: &str = ".xebec";
 
 /// The contents of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use http::{Method, Request, StatusCode, Uri};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::bootstrap::local_cluster::{self, Cluster, ClusterDir, Master};
+use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
 use crate::bootstrap::multi_host::{self, SharedConfig};
 use crate::bootstrap::worker_join::is_ready;
 use crate::files;
@@ -51,10 +51,8 @@ impl Masters {
         let shared = multi_host::shared_dir(cluster_dir.path());
         let shared_config = SharedConfig::read(&shared).with_context(|| {
             format!(
-                "{} is not a cluster or master directory; specify one with --dir (by default, `xebec up` uses \
-                 {} in its working directory and `xebec master` uses /var/lib/xebec)",
-                cluster_dir.path().display(),
-                local_cluster::DEFAULT_DIR
+                "{} is not a cluster or master directory; specify one with --dir",
+                cluster_dir.path().display()
             )
         })?;
         Ok(Masters { urls: shared_config.urls(), cluster: shared_config.id, pki: shared, remote: None })

@@ -65,7 +65,7 @@ impl ApiResources {
                         &it.kind,
                     ]);
                 }
-                table.take()
+                return terminal::write(table.take());
             }
         })
     }

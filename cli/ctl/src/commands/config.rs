@@ -149,7 +149,7 @@ fn replace(path: &Path, content: &str) -> std::io::Result<()> {
 
 impl Config {
     pub(super) fn run(&self) -> Result<()> {
-        let flags = self.connection.kubeconfig();
+        let flags = &self.connection.kubeconfig;
         let mut files = Files::read(flags.files()?)?;
         let current = files.current().context("current-context is not set");
         match &self.action {
@@ -211,7 +211,7 @@ impl Config {
                 terminal::line(format_args!("deleted context {name} from {}", files.0[index].0.display()))
             }
             Action::View { minify, raw, output } => {
-                let current = flags.context.or(current.ok()).unwrap_or_default();
+                let current = flags.context.clone().or(current.ok()).unwrap_or_default();
                 Printer::new(output)?.print(view(&files, &current, *minify, *raw)?)
             }
         }
@@ -234,7 +234,11 @@ fn list(contexts: &[Value], current: &str, output: Option<&str>, no_headers: boo
         ];
         table.row(if output.is_some() { &row[1..2] } else { &row[..] });
     }
-    terminal::write(if output == Some("json") { pretty_json(&json!(contexts)) } else { table.take() })
+    if output == Some("json") {
+        terminal::write(pretty_json(&json!(contexts)))
+    } else {
+        terminal::write(table.take())
+    }
 }
 
 fn view(files: &Files, current: &str, is_minified: bool, has_credentials: bool) -> Result<Value> {

@@ -65,7 +65,7 @@ impl Describe {
                 if let Some(events) = events {
                     page.events(items(&events["items"]), jiff::Timestamp::now());
                 }
-                terminal::write(format!("{separator}{}", terminal::highlight(&page.finish())))?;
+                terminal::write(terminal::highlight(&format!("{separator}{}", page.finish())))?;
                 separator = "\n\n";
             }
         }

@@ -57,8 +57,11 @@ impl WriteArgs {
 impl Outcomes {
     pub(super) fn add(&mut self, object: Value, outcome: &str) -> Result<()> {
         if self.printer.is_none() {
-            let outcome = terminal::highlight(outcome);
-            return terminal::line(format_args!("{} {outcome}{}", title(&object), self.dry_run.suffix()));
+            return terminal::write(terminal::highlight(&format!(
+                "{} {outcome}{}\n",
+                title(&object),
+                self.dry_run.suffix()
+            )));
         }
         self.objects.push(object);
         Ok(())

@@ -131,7 +131,7 @@ async fn receive_output(mut stream: impl Stream<Item = Result<Message, Error>> +
     while let Some(Ok(message)) = stream.next().await {
         match &message {
             Message::Binary(bytes) => match bytes.split_first() {
-                Some((&STDOUT, payload)) => terminal::write(payload)?,
+                Some((&STDOUT, payload)) => terminal::write_stream(payload)?,
                 Some((&STDERR, payload)) => std::io::stderr().write_all(payload)?,
                 Some((&STATUS, payload)) => status.extend(payload),
                 _ => {}

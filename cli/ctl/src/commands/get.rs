@@ -85,7 +85,7 @@ impl Get {
         if let Some(path) = &self.raw {
             let mut lines = self.connection.api()?.stream(path, "application/json, */*").await?;
             while let Some(line) = lines.next().await? {
-                terminal::write(line)?;
+                terminal::write_value(line)?;
             }
             return Ok(ExitCode::SUCCESS);
         }

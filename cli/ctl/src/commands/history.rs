@@ -31,14 +31,14 @@ impl History {
         let session = Session::open(&self.connection).await?;
         let history = feed::history(&session.api, &self.object.target(&session)?.path(), self.limit).await?;
         if !self.output.print(&history)? {
-            terminal::line(changes_table(&history)?.join("\n"))?;
+            terminal::write(changes_table(&history)?)?;
         }
         Ok(())
     }
 }
 
-/// Formats the changes of an `ObjectHistory` as table lines, oldest first.
-pub fn changes_table(history: &Value) -> Result<Vec<String>> {
+/// Formats the changes of an `ObjectHistory` as a table, oldest first.
+pub fn changes_table(history: &Value) -> Result<terminal::Text> {
     let mut table = TableWriter::default();
     table.header(["REVISION", "TIME", "VERB", "USER", "FIELD MANAGER", "REQUEST ID"]);
     for change in history["changes"].as_array().context("the response has no list of changes")? {
@@ -55,7 +55,7 @@ pub fn changes_table(history: &Value) -> Result<Vec<String>> {
             text("requestID"),
         ]);
     }
-    Ok(table.take().lines().map(str::to_owned).collect())
+    Ok(table.take())
 }
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
              "user": "ann", "fieldManager": "kubectl", "requestID": "r"},
         ]});
         assert_eq!(
-            changes_table(&history).expect("valid history"),
+            changes_table(&history).expect("valid history").to_string().lines().collect::<Vec<_>>(),
             [
                 "REVISION   TIME                       VERB        USER   FIELD MANAGER   REQUEST ID",
                 "7          -                          (written)   -      -               -",

@@ -12,7 +12,7 @@ use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
 use crate::selection::{container, containers, one_pod, pods};
 use crate::session::Session;
-use crate::terminal::{self, Color};
+use crate::terminal::{self, Color, Text};
 
 /// The default of `--tail` with a selector.
 const SELECTOR_TAIL: i64 = 10;
@@ -133,10 +133,13 @@ impl Logs {
         ];
         let path = session.discovery.find("pods")?.path(&session.namespace, pod) + "/log";
         let mut lines = session.api.stream(&with_query(&path, &query), "application/json, */*").await?;
-        let prefix =
-            self.prefix.then(|| terminal::paint(Some(Color::Cyan), &format!("[pod/{pod}/{container}] ")));
+        let mut prefix = Text::default();
+        if self.prefix {
+            prefix.push(Some(Color::Cyan), &format!("[pod/{pod}/{container}] "));
+        }
+        let prefix = prefix.to_string();
         while let Some(line) = lines.next().await? {
-            terminal::write([prefix.as_deref().unwrap_or_default().as_bytes(), line].concat())?;
+            terminal::write_stream(&[prefix.as_bytes(), line].concat())?;
         }
         Ok(())
     }

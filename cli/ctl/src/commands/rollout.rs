@@ -109,7 +109,7 @@ async fn follow(
         let (Break(message) | Continue(message)) = &status;
         if *message != last {
             let as_json = || json!({"object": target.title(), "done": status.is_break(), "message": message});
-            terminal::line(if is_json { as_json().to_string() } else { message.clone() })?;
+            terminal::line(if is_json { crate::printers::json_line(&as_json()) } else { message.clone() })?;
             last.clone_from(message);
         }
         Ok(status.is_break() || !waits)

@@ -101,7 +101,7 @@ impl Trace {
             ["verb", "time", "requestID"].map(|field| steps[0][field].as_str().unwrap_or("-"));
         let heading =
             format!("{verb} {} by {} at {time}, request {id}\n", title(&steps[0]), actor(&steps[0]));
-        terminal::line(terminal::escape(&heading))?;
+        terminal::line(heading)?;
         let mut table = TableWriter::default();
         table.header(["ELAPSED", "REVISION", "ACTOR", "OBJECT", "CHANGE"]);
         for step in &steps {

@@ -108,7 +108,7 @@ impl Undo {
                 }
             };
             if is_text && !matches!(outcome, "planned" | "failed") {
-                terminal::line(format_args!("{name} {}", terminal::highlight(outcome)))?;
+                terminal::write(terminal::highlight(&format!("{name} {outcome}\n")))?;
             }
             results.push(json!({"object": name, "outcome": outcome}));
         }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use similar::TextDiff;
 
 use crate::api::remove;
-use crate::terminal::{Color, paint};
+use crate::terminal::{Color, Text};
 
 /// The annotation in which client-side apply records the manifest.
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -51,14 +51,19 @@ pub(crate) fn preview(before: &Value, after: &Value) -> String {
 }
 
 /// Colors a unified diff if standard output is a terminal.
-pub(crate) fn colored(diff: &str) -> String {
+pub(crate) fn colored(diff: &str) -> Text {
     let color = |line: &str| match line.as_bytes().first() {
         Some(b'+') => Some(Color::Green),
         Some(b'-') => Some(Color::Red),
         Some(b'@') => Some(Color::Cyan),
         _ => None,
     };
-    diff.lines().map(|line| paint(color(line), line) + "\n").collect()
+    let mut text = Text::default();
+    for line in diff.lines() {
+        text.push(color(line), line);
+        text.push(None, "\n");
+    }
+    text
 }
 
 #[cfg(test)]

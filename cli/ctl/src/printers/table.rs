@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::api::{fields, items, text};
-use crate::terminal::{Color, escape, paint, state_color};
+use crate::terminal::{Color, Text, escape, state_color};
 
 const PADDING: usize = 3;
 const WIDTH_MIN: usize = 6;
@@ -39,16 +39,16 @@ impl TableWriter {
     }
 
     /// Returns the text of the rows that were added since the last call.
-    pub(crate) fn take(&mut self) -> String {
-        let mut text = String::new();
+    pub(crate) fn take(&mut self) -> Text {
+        let mut text = Text::default();
         for (is_header, cells) in self.rows.drain(..) {
             for (at, cell) in cells.iter().enumerate() {
-                text += &paint(if is_header { Some(Color::Bold) } else { state_color(cell) }, cell);
+                text.push(if is_header { Some(Color::Bold) } else { state_color(cell) }, cell);
                 if at + 1 < cells.len() {
-                    text += &" ".repeat(self.widths[at] - cell.chars().count());
+                    text.push(None, &" ".repeat(self.widths[at] - cell.chars().count()));
                 }
             }
-            text.push('\n');
+            text.push(None, "\n");
         }
         text
     }
@@ -140,6 +140,6 @@ mod tests {
     fn cells_cannot_control_the_terminal() {
         let mut table = TableWriter::default();
         table.row(["\x1b[2J\u{9b}", "a\nb"]);
-        assert_eq!(table.take(), "^[[2J\\u{9b}   a...\n");
+        assert_eq!(table.take().to_string(), "^[[2J\\u{9b}   a...\n");
     }
 }

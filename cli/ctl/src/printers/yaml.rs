@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 /// Formats a value as a YAML document.
-pub(crate) fn to_string(value: &Value) -> String {
+pub fn to_string(value: &Value) -> String {
     let mut text = String::new();
     write(value, 0, &mut text);
     text
@@ -45,6 +45,7 @@ fn write(value: &Value, indent: usize, out: &mut String) {
 
 fn needs_escape(character: char) -> bool {
     character.is_control()
+        || crate::terminal::is_unsafe(character)
         || matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 

@@ -17,7 +17,7 @@ pub(crate) enum BenchCommand {
 
 /// Runs `xebec bench`. The exit code is 1 if a result is outside its budget.
 pub(crate) fn run(command: &BenchCommand) -> Result<ExitCode> {
-    let out = &mut std::io::stdout();
+    let out = &mut ctl::terminal::Escaping(std::io::stdout());
     eprintln!("{}", bench::build());
     let passed = match command {
         BenchCommand::Api(options) => bench::control_plane::run_api(options, out)?,

@@ -93,7 +93,7 @@ async fn list(common: &Common, reissue: bool) -> Result<ExitCode> {
     let mut is_rotating = false;
     let masters = common.cluster.masters().await?;
     if let Some(dir) = common.cluster.local_dir() {
-        let (host, now) = (HostCertificates::load(dir)?, OffsetDateTime::now_utc());
+        let (host, now) = (HostCertificates::load(&dir)?, OffsetDateTime::now_utc());
         if reissue {
             host.reissue(now)?;
         }

@@ -1,7 +1,6 @@
 //! `xebec check`: runs the consistency checker on a recorded history.
 
 use std::fs;
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -47,7 +46,7 @@ fn check(lin: &Lin) -> Result<Verdict> {
         Imported::Checked(finding) => Run { findings: vec![finding], ..new_run(History::default()) },
     };
     let verdict = run.verdict();
-    writeln!(std::io::stdout(), "verdict: {verdict}\n{}", run.lines().join("\n"))?;
+    ctl::terminal::line(format_args!("verdict: {verdict}\n{}", run.lines().join("\n")))?;
     if let Some(file) = &lin.html {
         fs::write(file, html("History", &verdict, &[run]))
             .with_context(|| format!("failed to write {}", file.display()))?;

@@ -1,22 +1,20 @@
 //! `xebec down`: stops a local cluster and optionally deletes its directory.
 
-use std::path::PathBuf;
-
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use cluster::bootstrap::local_cluster::{self, ClusterDir};
+use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::process::current_thread_runtime;
 use local::cleanup::{self, stop_supervisor};
 use serde_json::json;
 
+use crate::flags::cluster::LocalDirArgs;
 use crate::output::format::OutputArgs;
 
 /// Stop a local cluster. Its data is kept, and `xebec up` resumes it.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Down {
-    /// Cluster directory.
-    #[arg(long, default_value = local_cluster::DEFAULT_DIR)]
-    dir: PathBuf,
+    #[command(flatten)]
+    dir: LocalDirArgs,
     /// Also delete the cluster directory and all data in it.
     #[arg(long)]
     purge: bool,
@@ -26,7 +24,7 @@ pub(crate) struct Down {
 
 /// Runs `xebec down`.
 pub(crate) fn run(down: &Down) -> Result<()> {
-    let cluster_dir = ClusterDir::new(&down.dir)?;
+    let cluster_dir = ClusterDir::new(&down.dir.resolve()?)?;
     let result = |state: &str| json!({"dir": cluster_dir.path().display().to_string(), "state": state});
     if !cluster_dir.path().exists() {
         let message = format!("{} does not exist: nothing to stop", cluster_dir.path().display());
@@ -45,6 +43,8 @@ pub(crate) fn run(down: &Down) -> Result<()> {
         // The cleanup may have left a volume mounted, whose data is not the cluster's to delete.
         kubelet::unmount_and_remove(cluster_dir.path())
             .with_context(|| format!("failed to remove {}", cluster_dir.path().display()))?;
+        ctl::cluster_dirs::remove_stale_records();
     }
-    down.output.print(&result(if down.purge { "purged" } else { "stopped" }), "")
+    let state = if down.purge { "purged" } else { "stopped" };
+    down.output.print(&result(state), &format!("{state} the cluster in {}", cluster_dir.path().display()))
 }

@@ -1,6 +1,5 @@
 //! `xebec drill`: fault injection against real masters and workers.
 
-use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,12 +10,12 @@ use ::drill::nemesis::{Nemesis, separate};
 use ::drill::{Drill, Options, Printer, Verdict};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use cluster::bootstrap::local_cluster::DEFAULT_DIR;
 use cluster::flags::duration::duration;
 use cluster::process::current_thread_runtime;
 use ctl::KubeconfigArgs;
 use nix::unistd::Uid;
 
+use crate::flags::cluster::LocalDirArgs;
 use crate::output::fault_report::ReportArgs;
 use crate::output::{exit_code, table};
 
@@ -59,9 +58,6 @@ pub(crate) struct Run {
     /// Use your own cluster, through an administrator's kubeconfig. Only `failover --by transfer,cut` is allowed.
     #[arg(long)]
     live: bool,
-    /// With --live, use the admin kubeconfig in this directory of `xebec up` or of a master.
-    #[arg(long, requires = "live", conflicts_with = "kubeconfig")]
-    dir: Option<PathBuf>,
     #[command(flatten)]
     kubeconfig: KubeconfigArgs,
     /// Do not ask before a live drill.
@@ -97,17 +93,15 @@ pub(crate) struct Cut {
     /// Heal automatically after this time, such as 30s.
     #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
     limit: Option<Duration>,
-    /// Cluster directory.
-    #[arg(long, default_value = DEFAULT_DIR)]
-    dir: PathBuf,
+    #[command(flatten)]
+    dir: LocalDirArgs,
 }
 
 /// Remove the partition made by `xebec drill cut`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Heal {
-    /// Cluster directory.
-    #[arg(long, default_value = DEFAULT_DIR)]
-    dir: PathBuf,
+    #[command(flatten)]
+    dir: LocalDirArgs,
 }
 
 /// Runs `xebec drill`.
@@ -125,7 +119,8 @@ pub(crate) fn run(command: &DrillCommand) -> Result<ExitCode> {
         }
         DrillCommand::Cut(Cut { nodes, limit, dir }) => {
             require_root()?;
-            let cluster = LocalCluster::open(dir)?;
+            let dir = dir.resolve()?;
+            let cluster = LocalCluster::open(&dir)?;
             let side: Vec<usize> = nodes.iter().map(|name| cluster.index(name)).collect::<Result<_>>()?;
             let links = separate(cluster.nodes.len(), &side);
             ensure!(!links.is_empty(), "name only the nodes of one side, not all nodes");
@@ -139,11 +134,12 @@ pub(crate) fn run(command: &DrillCommand) -> Result<ExitCode> {
         }
         DrillCommand::Heal(Heal { dir }) => {
             require_root()?;
-            LocalCluster::open(dir)?.partition(&[], None)?;
-            "healed: no link is cut".to_owned()
+            let dir = dir.resolve()?;
+            LocalCluster::open(&dir)?.partition(&[], None)?;
+            format!("healed: no link is cut in the cluster in {}", dir.display())
         }
     };
-    writeln!(stdout(), "{output}")?;
+    ctl::terminal::line(output)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -155,8 +151,10 @@ fn require_root() -> Result<()> {
 fn drill(run: &Run) -> Result<Verdict> {
     if !run.live {
         ensure!(
-            run.kubeconfig.kubeconfig.is_none() && run.kubeconfig.context.is_none(),
-            "--kubeconfig and --context require --live"
+            run.kubeconfig.kubeconfig.is_none()
+                && run.kubeconfig.dir.is_none()
+                && run.kubeconfig.context.is_none(),
+            "--kubeconfig, --dir and --context require --live"
         );
         require_root()?;
     }
@@ -198,12 +196,8 @@ fn drill(run: &Run) -> Result<Verdict> {
 
 /// Finds the masters of the user's own cluster.
 fn live_masters(run: &Run) -> Result<Vec<Master>> {
-    let mut flags = run.kubeconfig.clone();
-    if let Some(dir) = &run.dir {
-        flags.kubeconfig = Some(dir.join("admin.kubeconfig"));
-    }
     let ctl::masters::Masters { api, urls } =
-        current_thread_runtime()?.block_on(ctl::masters::discover(&flags))?;
+        current_thread_runtime()?.block_on(ctl::masters::discover(&run.kubeconfig))?;
     urls.into_iter().map(|(name, url)| Ok(Master { name, config: api.at(&url)?.config() })).collect()
 }
 

@@ -13,7 +13,7 @@ use registry::migration::{self, Layout};
 use store::KeyValue;
 use store::backup::{Format, REVISION_BUMP};
 
-use crate::flags::backup_source::Source;
+use crate::flags::cluster::ClusterArgs;
 use crate::output::format::OutputArgs;
 use crate::output::migration_report;
 
@@ -28,7 +28,7 @@ pub(crate) struct Export {
     #[arg(long, value_name = "BACKUP", conflicts_with_all = ["kubeconfig", "context"])]
     from: Option<Location>,
     #[command(flatten)]
-    source: Source,
+    cluster: ClusterArgs,
     #[command(flatten)]
     key: RecoveryKeyArgs,
     #[command(flatten)]
@@ -37,11 +37,11 @@ pub(crate) struct Export {
 
 /// Runs `xebec export`.
 pub(crate) async fn run(export: &Export) -> Result<()> {
-    let pki = export.source.dir().as_deref().map(pki_of).transpose()?;
+    let pki = export.cluster.local_dir().as_deref().map(pki_of).transpose()?;
     let options = ReadOptions { recovery_key: export.key.load()?, pki, ..ReadOptions::default() };
     let file = match &export.from {
         Some(backup) => BackupFile::read_newest(backup, &options).await?,
-        None => export.source.take(&options).await?,
+        None => export.cluster.backup(&options).await?,
     };
     ensure!(file.layout() == Some(Layout::Xebec), "this is not a backup of an Xebec cluster");
     let Contents { backup, keys, .. } = file.into_contents().context("nothing was exported")?;

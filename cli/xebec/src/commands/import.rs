@@ -3,7 +3,6 @@
 mod encryption_config;
 mod old_cluster;
 
-use std::io::{self, Write};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -29,7 +28,6 @@ use time::OffsetDateTime;
 use self::encryption_config::EncryptionConfig;
 use crate::output::format::OutputArgs;
 use crate::output::migration_report;
-use crate::settings::DEFAULT_DIR;
 
 /// Turn an etcd snapshot of a kubeadm or k3s cluster into a cluster with the same objects and UIDs.
 ///
@@ -39,9 +37,10 @@ use crate::settings::DEFAULT_DIR;
 pub(crate) struct Import {
     /// Result of `etcdctl snapshot save` or `k3s etcd-snapshot save`.
     file: Location,
-    /// Directory of the master, or of a stopped `xebec up` cluster.
-    #[arg(long, default_value = DEFAULT_DIR)]
-    dir: PathBuf,
+    /// Directory of the master, or of a stopped `xebec up` cluster [default: .xebec if `xebec up` has started it,
+    /// otherwise /var/lib/xebec].
+    #[arg(long)]
+    dir: Option<PathBuf>,
     /// Name of the first master [default: the host name].
     #[arg(long)]
     name: Option<String>,
@@ -66,7 +65,11 @@ pub(crate) struct Import {
 
 /// Runs `xebec import`.
 pub(crate) async fn run(import: &Import) -> Result<()> {
-    let Import { file, dir, .. } = import;
+    let file = &import.file;
+    let dir = &ctl::cluster_dirs::local_or_host(import.dir.as_deref());
+    if import.dir.is_none() {
+        ctl::cluster_dirs::announce(dir);
+    }
     let options = ReadOptions { skip_hash_check: import.skip_hash_check, ..ReadOptions::default() };
     let backup = BackupFile::read(file, &options).await?;
     match backup.layout() {
@@ -96,11 +99,11 @@ pub(crate) async fn run(import: &Import) -> Result<()> {
         kv.value = keyring.encrypt_initial(kv)?;
     }
     for cidr in service_cidrs.iter().filter(|cidr| **cidr != networking.service_cidr) {
-        writeln!(
-            io::stderr(),
-            "warning: cluster IPs in {cidr} do not work; only {} is used",
-            networking.service_cidr
-        )?;
+        let used = &networking.service_cidr;
+        ctl::terminal::notice(
+            None,
+            &format!("warning: cluster IPs in {cidr} do not work; only {used} is used"),
+        );
     }
     let (start, summary) = install(backup.with_key_values(kvs), dir, import.name.as_deref(), None).await?;
     created.into_iter().for_each(NewClusterDir::keep);

@@ -5,7 +5,7 @@
 //! the peer CA key from the shared directory. With a kubeconfig, they go through the API server.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -64,12 +64,16 @@ pub(crate) fn run(command: &MemberCommand) -> Result<()> {
             let member = |[name, address, state]: &[String; 3]| json!({"name": name, "address": address, "state": state});
             let value = json!({"members": rows.iter().map(member).collect::<Value>()});
             let header = ["NAME", "ADDRESS", "STATE"].map(str::to_owned);
-            output.print(&value, &ctl::highlight(&table::lines(&[vec![header], rows].concat()).join("\n")))
+            let text = table::lines(&[vec![header], rows].concat()).join("\n") + "\n";
+            match output.output {
+                Some(_) => output.print(&value, ""),
+                None => ctl::terminal::write(ctl::terminal::highlight(&text)),
+            }
         }
         MemberCommand::Remove(Remove { name, cluster, output }) => {
             current_thread_runtime()?.block_on(async {
                 match standalone_dir(cluster) {
-                    Some(dir) => remove(name, dir).await,
+                    Some(dir) => remove(name, &dir).await,
                     None => remove_through_api(name, cluster).await,
                 }
             })?;
@@ -92,7 +96,7 @@ async fn connect(dir: &Path) -> Result<RemoteCluster> {
 }
 
 /// Returns the directory of the standalone master that selects the cluster, if one does.
-fn standalone_dir(cluster: &ClusterArgs) -> Option<&Path> {
+fn standalone_dir(cluster: &ClusterArgs) -> Option<PathBuf> {
     cluster.local_dir().filter(|dir| SharedConfig::read(&shared_dir(dir)).is_ok())
 }
 
@@ -101,7 +105,7 @@ async fn rows(cluster: &ClusterArgs) -> Result<Vec<[String; 3]>> {
     let mut masters = cluster.masters().await?;
     let members: Vec<[String; 3]> = match standalone_dir(cluster) {
         Some(dir) => {
-            let members = connect(dir).await?.members().to_vec();
+            let members = connect(&dir).await?.members().to_vec();
             members.into_iter().map(|member| [member.name, member.peer_address, member.client_url]).collect()
         }
         None => {

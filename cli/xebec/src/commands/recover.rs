@@ -15,6 +15,7 @@ use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::multi_host;
 use cluster::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
 use cluster::files;
+use ctl::terminal::Escaping;
 use serde_json::json;
 use store::Member;
 use store::backup::{REVISION_BUMP, RestoredState};
@@ -73,8 +74,11 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
 
 impl Recover {
     async fn run(&self) -> Result<()> {
-        let mut out: Box<dyn Write> =
-            if self.format.is_some() { Box::new(io::stderr()) } else { Box::new(io::stdout()) };
+        let mut out: Box<dyn Write> = if self.format.is_some() {
+            Box::new(Escaping(io::stderr()))
+        } else {
+            Box::new(Escaping(io::stdout()))
+        };
         let data_dirs = self.data_dirs()?;
         ensure!(
             !data_dirs.is_empty() || !self.from.is_empty(),

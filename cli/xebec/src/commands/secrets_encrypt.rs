@@ -21,7 +21,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Show or change how Secrets are encrypted at rest.
 #[derive(Args, Debug)]
-#[command(mut_arg("dir", |dir| dir.global(true)))]
 pub(crate) struct SecretsEncrypt {
     #[command(flatten)]
     cluster: ClusterArgs,

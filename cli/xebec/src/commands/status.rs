@@ -2,7 +2,6 @@
 
 mod verdict;
 
-use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use cluster::clients::admin::{Admin, Masters};
 use cluster::clients::backups::BACKUP_STATUS_PATH;
 use cluster::files;
 use cluster::process::current_thread_runtime;
+use ctl::terminal;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -71,34 +71,33 @@ enum Output {
 
 /// Runs `xebec status`.
 pub(crate) fn run(status: &Status) -> Result<ExitCode> {
-    let cluster_dir = ClusterDir::new(status.cluster.dir())?;
-    let mut out = std::io::stdout();
+    let cluster_dir = status.cluster.local_dir().as_deref().map(ClusterDir::new).transpose()?;
     if status.registry_address {
-        writeln!(out, "{}", host_network::registry_address(&Cluster::read(&cluster_dir)?))?;
+        let cluster = Cluster::read(&cluster_dir.context("--registry-address requires --dir")?)?;
+        terminal::line(host_network::registry_address(&cluster))?;
         return Ok(ExitCode::SUCCESS);
     }
     let runtime = current_thread_runtime()?;
     let masters = runtime.block_on(status.cluster.masters())?;
-    let mut report = runtime.block_on(report(&cluster_dir, &masters))?;
+    let mut report = runtime.block_on(report(cluster_dir.as_ref(), &masters))?;
     let (verdict, reasons) = verdict::judge(&report);
     report["verdict"] = json!(verdict.name());
     report["reasons"] = json!(reasons);
     report["warnings"] = json!(verdict::warnings(&report));
     match status.output {
-        Some(Output::Json) => writeln!(out, "{}", serde_json::to_string_pretty(&report)?)?,
-        output => out.write_all(ctl::highlight(&render(&report, output == Some(Output::Wide))).as_bytes())?,
+        Some(Output::Json) => terminal::write(ctl::pretty_json(&report))?,
+        output => terminal::write(terminal::highlight(&render(&report, output == Some(Output::Wide))))?,
     }
     Ok(ExitCode::from(verdict as u8))
 }
 
-async fn report(cluster_dir: &ClusterDir, masters: &Masters) -> Result<Value> {
+async fn report(cluster_dir: Option<&ClusterDir>, masters: &Masters) -> Result<Value> {
     let admin = masters.admin()?;
     let queried_at = Timestamp::now();
     let deadline = Instant::now() + QUERY_TIMEOUT;
     let nodes = OnceCell::new();
     let queries = masters.urls.iter().map(async |(name, url)| {
-        let (member, lease) =
-            query_master(masters.remote.is_none().then_some(cluster_dir), &admin, name, url, deadline).await;
+        let (member, lease) = query_master(cluster_dir, &admin, name, url, deadline).await;
         if member["ready"] == true {
             // The verdict reports it if no master lists the nodes.
             let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
@@ -201,7 +200,8 @@ async fn query_master(
 fn render(report: &Value, wide: bool) -> String {
     let text = |value: &Value| match value {
         Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
+        // A line feed would let a server's message forge a line of the report.
+        Value::String(text) => text.replace('\n', " "),
         other => other.to_string(),
     };
     let mut lines = vec![format!("cluster {}", text(&report["cluster"])), String::new()];
@@ -312,7 +312,7 @@ mod tests {
         let masters = Masters { urls, ..Masters::load(dir.path())? };
 
         let started = Instant::now();
-        let report = report(&ClusterDir::new(dir.path())?, &masters).await?;
+        let report = report(Some(&ClusterDir::new(dir.path())?), &masters).await?;
         assert!(started.elapsed() < Duration::from_secs(3));
         assert_eq!(verdict::judge(&report).0, verdict::Verdict::NoQuorum, "{report}");
         Ok(())

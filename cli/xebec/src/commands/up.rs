@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use cluster::backup::recovery_key::{self, Recipient, RecoveryKey};
-use cluster::bootstrap::local_cluster::{Cluster, ClusterDir, DEFAULT_DIR, Master};
+use cluster::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
 use cluster::files;
 use cluster::flags::components::ComponentArgs;
 use cluster::flags::networking::NetworkingArgs;
@@ -26,6 +26,7 @@ use master::LimitArgs;
 use nix::unistd::Uid;
 use serde_json::{Value, json};
 
+use crate::flags::cluster::LocalDirArgs;
 use crate::output::format::{OutputArgs, Structured};
 use crate::settings;
 
@@ -35,7 +36,7 @@ const MASTER_GRACE: Duration = Duration::from_secs(10);
 
 /// Start a local cluster and wait until it is ready.
 ///
-/// The flags can also be set as XEBEC_FLAG_NAME in the environment.
+/// An existing cluster in --dir is resumed; otherwise a new one is created. The flags can also be set as XEBEC_FLAG_NAME in the environment.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Up {
     /// Number of masters; cannot be changed once the cluster exists [default: 3].
@@ -44,18 +45,17 @@ pub(crate) struct Up {
     /// Number of workers; workers require root [default: 1 as root, otherwise 0].
     #[arg(long)]
     workers: Option<u8>,
-    /// Cluster directory. An existing cluster in it is resumed; otherwise a new one is created.
-    #[arg(long, default_value = DEFAULT_DIR)]
-    dir: PathBuf,
+    #[command(flatten)]
+    dir: LocalDirArgs,
     /// Run in the background and return once the cluster is ready.
     #[arg(long)]
     detach: bool,
     /// With --detach, print the result in a machine-readable format, and the progress to standard error.
     #[arg(short, long, requires = "detach")]
     output: Option<Structured>,
-    /// Marks the background process that --detach starts.
+    /// Marks the background process that --detach starts, and gives it the cluster directory.
     #[arg(long, hide = true)]
-    supervisor: bool,
+    supervisor: Option<PathBuf>,
     /// Write an audit log for each master to logs/audit-NAME.log.
     #[arg(long)]
     audit_log: bool,
@@ -85,16 +85,20 @@ pub(crate) struct Up {
 /// Runs `xebec up`.
 pub(crate) fn run(up: &Up) -> Result<()> {
     up.limits.resolve(Host::detect())?;
-    if up.detach && !up.supervisor {
-        return detach(up);
+    // The parent has checked the directory, and may have failed to record it.
+    let dir = match &up.supervisor {
+        Some(dir) => dir.clone(),
+        None => up.dir.resolve().inspect(|dir| ctl::cluster_dirs::record(dir))?,
+    };
+    let cluster_dir = ClusterDir::new(&dir)?;
+    if up.detach && up.supervisor.is_none() {
+        return detach(up, cluster_dir);
     }
-    let runtime = current_thread_runtime()?;
-    runtime.block_on(supervise(up))
+    current_thread_runtime()?.block_on(supervise(up, cluster_dir))
 }
 
 /// Reruns this command in a new process group and relays its output until the cluster is ready.
-fn detach(up: &Up) -> Result<()> {
-    let cluster_dir = ClusterDir::new(&up.dir)?;
+fn detach(up: &Up, cluster_dir: ClusterDir) -> Result<()> {
     fs::create_dir_all(cluster_dir.logs())
         .with_context(|| format!("failed to create {}", cluster_dir.logs().display()))?;
     let log_path = cluster_dir.logs().join("supervisor.log");
@@ -105,6 +109,7 @@ fn detach(up: &Up) -> Result<()> {
     let mut child = std::process::Command::new(std::env::current_exe()?)
         .args(std::env::args_os().skip(1))
         .arg("--supervisor")
+        .arg(cluster_dir.path())
         .args(key.iter().map(|key| format!("--recovery-public-key={}", key.recipient())))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
@@ -164,10 +169,9 @@ fn warn_about_ignored_settings(progress: &Progress) {
     }
 }
 
-async fn supervise(up: &Up) -> Result<()> {
+async fn supervise(up: &Up, cluster_dir: ClusterDir) -> Result<()> {
     let progress = Progress::start();
     warn_about_ignored_settings(&progress);
-    let cluster_dir = ClusterDir::new(&up.dir)?;
     let _lock = lock(&cluster_dir)?;
     let _ = fs::remove_file(cluster_dir.ready());
     cleanup::clean(&cluster_dir).await.context("failed to clean up after a previous run")?;

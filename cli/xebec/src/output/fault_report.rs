@@ -1,7 +1,6 @@
 //! The output that `xebec drill` and `xebec jepsen` share: narration, a summary, and report files.
 
 use std::fs;
-use std::io::{Write, stderr, stdout};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -44,9 +43,11 @@ impl ReportArgs {
     pub(crate) fn printer(&self) -> Printer {
         let is_json = self.output.is_some();
         // A closed pipe must not keep a run from cleaning up.
-        Arc::new(move |line| {
-            drop(if is_json { writeln!(stderr(), "{line}") } else { writeln!(stdout(), "{line}") })
-        })
+        Arc::new(
+            move |line| {
+                if is_json { ctl::terminal::notice(None, line) } else { drop(ctl::terminal::line(line)) }
+            },
+        )
     }
 
     /// Prints the result of one run and saves its history.

@@ -1,10 +1,8 @@
 //! The `--output` formats and their printers.
 
-use std::io::Write;
-
 use anyhow::Result;
 use clap::{Args, ValueEnum};
-use serde::Serialize;
+use ctl::terminal;
 use serde_json::Value;
 
 /// An output format.
@@ -38,25 +36,17 @@ impl OutputArgs {
             Some(Structured::Json) => print_value(value, Output::Json),
             Some(Structured::Yaml) => print_value(value, Output::Yaml),
             None if text.is_empty() => Ok(()),
-            None => Ok(writeln!(std::io::stdout(), "{text}")?),
+            None => terminal::line(text),
         }
     }
 }
 
 /// Prints a value as JSON or YAML.
 pub(crate) fn print_value(value: &Value, output: Output) -> Result<()> {
-    let text = if output == Output::Yaml {
-        yaml_serde::to_string(value)?
-    } else {
-        let mut bytes = Vec::new();
-        let indented = serde_json::ser::PrettyFormatter::with_indent(b"    ");
-        value.serialize(&mut serde_json::Serializer::with_formatter(&mut bytes, indented))?;
-        String::from_utf8(bytes)? + "\n"
-    };
-    Ok(std::io::stdout().write_all(text.as_bytes())?)
+    terminal::write(if output == Output::Yaml { ctl::to_yaml(value) } else { ctl::pretty_json(value) })
 }
 
 /// Prints lines to stdout.
 pub(crate) fn print_lines(lines: &[String]) -> Result<()> {
-    Ok(std::io::stdout().write_all((lines.join("\n") + "\n").as_bytes())?)
+    terminal::line(lines.join("\n"))
 }

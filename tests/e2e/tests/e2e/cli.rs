@@ -12,12 +12,17 @@ use serde_json::{Value, json};
 use crate::fixtures::{TIMEOUT, create_namespace, server, shared};
 
 mod dashboard;
+mod untrusted;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "cli::verbs_match_kubectl", run: verbs_match_kubectl },
     Scenario { name: "cli::workloads", run: workloads },
     Scenario { name: "cli::tenants_and_undo", run: tenants_and_undo },
     Scenario { name: "cli::dashboard_while_a_master_is_killed", run: dashboard::while_a_master_is_killed },
+    Scenario { name: "cli::kubeconfig_as_kubectl", run: untrusted::kubeconfig_as_kubectl },
+    Scenario { name: "cli::cloned_repository", run: untrusted::cloned_repository },
+    Scenario { name: "cli::recorded_cluster", run: untrusted::recorded_cluster },
+    Scenario { name: "cli::control_characters", run: untrusted::control_characters },
 ];
 
 /// The `xebec` binary with nothing but `KUBECONFIG`.

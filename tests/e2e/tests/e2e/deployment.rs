@@ -68,6 +68,8 @@ impl Machine {
             "PATH",
             format!("{}:{}", self.root.path().display(), std::env::var("PATH").unwrap_or_default()),
         );
+        // The developer's own kubeconfig would take precedence over this host's master.
+        command.env("HOME", self.root.path()).env_remove("KUBECONFIG");
         command.env("XEBEC_CONFIG_FILE", self.path("config.yaml")).current_dir(self.root.path());
         command
     }

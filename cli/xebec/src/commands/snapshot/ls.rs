@@ -6,7 +6,7 @@ use cluster::backup::backup_file::BackupFile;
 use cluster::backup::location::Location;
 use serde_json::json;
 
-use crate::flags::backup_source::VerifyArgs;
+use crate::flags::verify::VerifyArgs;
 use crate::output::format::OutputArgs;
 
 /// List the backups in a directory.

@@ -5,21 +5,21 @@ use clap::Args;
 use cluster::backup::recovery_key::RecoveryKey;
 use cluster::clients::backups;
 
-use crate::flags::backup_source::Source;
+use crate::flags::cluster::ClusterArgs;
 use crate::output::format::OutputArgs;
 
 /// Replace the recovery key of a running cluster. Earlier backups still need the old key.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct NewRecoveryKey {
     #[command(flatten)]
-    source: Source,
+    cluster: ClusterArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 impl NewRecoveryKey {
     pub(super) async fn run(&self) -> Result<()> {
-        let (api, key) = (self.source.api()?, RecoveryKey::generate());
+        let (api, key) = (self.cluster.kubeconfig.client()?, RecoveryKey::generate());
         // Shown first, so that no backup is ever encrypted to a key that was not.
         self.output.print(&key.to_value(), &key.announcement())?;
         let stored = backups::set_recipient(&api, key.recipient()).await;

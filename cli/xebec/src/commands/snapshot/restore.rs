@@ -14,6 +14,7 @@ use cluster::bootstrap::local_provisioning;
 use cluster::files;
 use cluster::flags::backup::RecoveryKeyArgs;
 use cluster::pki::encryption_keys;
+use ctl::cluster_dirs;
 use etcdmain::StoreArgs;
 use master::master_tokens;
 use registry::keys;
@@ -25,7 +26,6 @@ use time::OffsetDateTime;
 
 use crate::flags::point_in_time::{self, PointInTime};
 use crate::output::format::OutputArgs;
-use crate::settings::default_dir;
 
 /// Create a new cluster from a backup.
 ///
@@ -37,7 +37,7 @@ pub(crate) struct Restore {
     /// Backup file or s3://BUCKET/KEY, in xebec or etcd format. A directory stands for its newest scheduled backup.
     file: Location,
     /// Directory of a stopped cluster or standalone master. Its existing data is renamed, not deleted [default:
-    /// .xebec if it has a cluster, otherwise /var/lib/xebec].
+    /// .xebec if `xebec up` has started it, otherwise /var/lib/xebec].
     #[arg(long, conflicts_with = "data_dir")]
     dir: Option<PathBuf>,
     #[command(flatten)]
@@ -85,7 +85,7 @@ fn provision_local_cluster(cluster_dir: &ClusterDir, backup: &mut Backup) -> Res
 
 impl Restore {
     pub(super) async fn run(&self) -> Result<()> {
-        let (name, dir) = (&self.file, self.dir.clone().unwrap_or_else(default_dir));
+        let (name, dir) = (&self.file, cluster_dirs::local_or_host(self.dir.as_deref()));
         let options = ReadOptions {
             recovery_key: self.key.load()?,
             pki: Some(pki_of(&dir)?),
@@ -141,6 +141,9 @@ impl Restore {
         keys: Option<ClusterKeys>,
         key_id: Option<String>,
     ) -> Result<(Revision, String)> {
+        if self.dir.is_none() {
+            cluster_dirs::announce(dir);
+        }
         // A master token works once, and may have been used since the backup.
         backup.retain(|kv| !kv.key.starts_with(master_tokens::PREFIX.as_bytes()));
         let mut created = None;
@@ -187,6 +190,9 @@ impl Restore {
         let name = Some(self.member.name.as_str()).filter(|name| *name != "default");
         let installed = install(backup, dir, name, self.bump_revision).await?;
         created.into_iter().for_each(NewClusterDir::keep);
+        if ClusterDir::new(dir)?.cluster().exists() {
+            cluster_dirs::record(dir);
+        }
         Ok(installed)
     }
 }

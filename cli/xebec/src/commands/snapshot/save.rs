@@ -14,7 +14,7 @@ use cluster::flags::backup::RecoveryKeyArgs;
 use registry::migration::Layout;
 use store::backup;
 
-use crate::flags::backup_source::Source;
+use crate::flags::cluster::ClusterArgs;
 use crate::flags::store_endpoint::CredentialArgs;
 use crate::output::format::OutputArgs;
 
@@ -27,7 +27,7 @@ pub(crate) struct Save {
     /// File or s3://BUCKET/KEY to write; with --every, the directory for the backups.
     file: Location,
     #[command(flatten)]
-    source: Source,
+    cluster: ClusterArgs,
     /// Back up the data directory of a stopped member instead of a cluster.
     #[arg(long, conflicts_with_all = ["dir", "kubeconfig", "context"])]
     data_dir: Option<PathBuf>,
@@ -107,7 +107,7 @@ impl Save {
         } else if let Some(data_dir) = &self.data_dir {
             source::from_data_dir(data_dir).await?
         } else {
-            self.source.take(&options).await?
+            self.cluster.backup(&options).await?
         };
         if !native && backup::Format::detect(&backup.bytes) == backup::Format::Native {
             let state = backup.into_contents()?.history.expect("invariant: the native format has history");

@@ -5,7 +5,7 @@ use clap::Args;
 use cluster::backup::backup_file::BackupFile;
 use cluster::backup::location::Location;
 
-use crate::flags::backup_source::VerifyArgs;
+use crate::flags::verify::VerifyArgs;
 use crate::output::format::OutputArgs;
 
 /// Verify a backup and show its revision, size and checksum.

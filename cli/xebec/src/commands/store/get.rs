@@ -1,7 +1,5 @@
 //! `xebec store get`: shows a key, now or at an earlier point in time.
 
-use std::io::Write;
-
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -65,7 +63,7 @@ pub(crate) async fn run(options: &Get) -> Result<()> {
             out.push(b'\n');
             out.extend(decode("value")?);
             out.push(b'\n');
-            Ok(std::io::stdout().write_all(&out)?)
+            ctl::terminal::write_value(&out)
         }
         output => format::print_value(&response["kvs"][0].take(), output),
     }

@@ -33,7 +33,7 @@ pub(crate) async fn run(options: &KeyHistory) -> Result<()> {
     let changes = history["changes"].as_array();
     ensure!(changes.is_some_and(|changes| !changes.is_empty()), "key {:?} not found", options.key);
     match options.output {
-        Output::Table | Output::Wide => format::print_lines(&ctl::changes_table(&history)?),
+        Output::Table | Output::Wide => ctl::terminal::write(ctl::changes_table(&history)?),
         output => format::print_value(&history, output),
     }
 }
