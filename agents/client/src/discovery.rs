@@ -119,25 +119,37 @@ impl Discovery {
 pub async fn discover(client: &Client) -> Discovery {
     let (core, named) = tokio::join!(fetch(client, "/api"), fetch(client, "/apis"));
     let mut discovery = Discovery::default();
-    for (result, group, name) in [(core, Some(String::new()), "v1"), (named, None, "/apis")] {
+    for (result, group, name, path) in
+        [(core, Some(String::new()), "v1", "/api"), (named, None, "/apis", "/apis")]
+    {
         match result {
             Ok(groups) => discovery.extend(groups),
-            Err(error) => discovery.failures.push(DiscoveryFailure { group, name: name.to_owned(), error }),
+            Err(error) => discovery.failures.push(DiscoveryFailure {
+                group,
+                name: name.to_owned(),
+                error: format!("GET {path} {error}"),
+            }),
         }
     }
     discovery
 }
 
-async fn fetch(client: &Client, path: &str) -> Result<Vec<Group>, String> {
-    let request =
-        Request::get(path).header(ACCEPT, AGGREGATED).body(Vec::new()).map_err(|error| error.to_string())?;
-    let body = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request))
-        .await
-        .map_err(|_| format!("GET {path} timed out"))?
-        .map_err(|error| format!("GET {path} failed: {error}"))?;
-    let list: GroupList = serde_json::from_str(&body)
-        .map_err(|error| format!("invalid aggregated discovery document at {path}: {error}"))?;
-    Ok(list.items)
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error("timed out")]
+    Timeout(#[from] tokio::time::error::Elapsed),
+    #[error("failed: {0}")]
+    Request(#[source] Box<kube::Error>),
+    #[error("returned an invalid aggregated discovery document: {0}")]
+    Document(#[from] serde_json::Error),
+}
+
+async fn fetch(client: &Client, path: &'static str) -> Result<Vec<Group>, FetchError> {
+    let request = Request::get(path).header(ACCEPT, AGGREGATED).body(Vec::new());
+    let request = request.expect("invariant: the path and the header are constants");
+    let body = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await?;
+    let body = body.map_err(|error| FetchError::Request(Box::new(error)))?;
+    Ok(serde_json::from_str::<GroupList>(&body)?.items)
 }
 
 #[derive(Deserialize)]

@@ -8,6 +8,7 @@
 
 pub mod signers;
 
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,10 +35,13 @@ const PENDING_RETENTION: i64 = 24 * HOUR;
 /// The maximum certificate lifetime, in seconds.
 const MAX_DURATION: i64 = 365 * 24 * HOUR;
 
+/// The failure of a [`CertificateSigner`]. It appears with its sources in the request's `Failed` condition.
+pub type SignerError = Box<dyn Error + Send + Sync>;
+
 /// Parses and signs certificate requests with the cluster CA.
 pub trait CertificateSigner: Send + Sync {
     /// Parses a PEM request. Fails if it is malformed or its self-signature is invalid.
-    fn read(&self, request_pem: &str) -> Result<CsrSubject, String>;
+    fn read(&self, request_pem: &str) -> Result<CsrSubject, SignerError>;
 
     /// Signs a request for `usages`, valid for `seconds` from `now`. Returns the certificate as PEM.
     fn sign(
@@ -46,7 +50,7 @@ pub trait CertificateSigner: Send + Sync {
         usages: &[String],
         seconds: i64,
         now: Timestamp,
-    ) -> Result<String, String>;
+    ) -> Result<String, SignerError>;
 }
 
 /// The CSR approver, signer and cleaner.
@@ -152,11 +156,13 @@ fn decide(
     let usages = request.spec.usages.clone().unwrap_or_default();
     let seconds = request.spec.expiration_seconds.map_or(MAX_DURATION, i64::from).clamp(600, MAX_DURATION);
     let signed = subject
-        .and_then(|subject| signers::check(known, &subject, &usages))
+        .and_then(|subject| Ok(signers::check(known, &subject, &usages)?))
         .and_then(|()| signer.sign(&pem, &usages, seconds, now));
     let status = match signed {
         Ok(certificate) => json!({"certificate": ByteString(certificate.into_bytes())}),
-        Err(cause) => {
+        Err(error) => {
+            let causes = std::iter::successors(Some(&*error as &dyn Error), |&cause| cause.source());
+            let cause = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
             let failed = new_condition("Failed", "SignerValidationFailure", &cause, now);
             json!({"conditions": with_condition(request, failed)})
         }
@@ -198,10 +204,10 @@ mod tests {
     struct FakeSigner;
 
     impl CertificateSigner for FakeSigner {
-        fn read(&self, request_pem: &str) -> Result<CsrSubject, String> {
+        fn read(&self, request_pem: &str) -> Result<CsrSubject, SignerError> {
             let parts: Vec<&str> = request_pem.split('|').collect();
             let [common_name, organizations, dns_names] = parts[..] else {
-                return Err("unreadable".to_owned());
+                return Err("unreadable".into());
             };
             let list = |text: &str| text.split(',').filter(|t| !t.is_empty()).map(str::to_owned).collect();
             Ok(CsrSubject {
@@ -212,7 +218,13 @@ mod tests {
             })
         }
 
-        fn sign(&self, _: &str, usages: &[String], seconds: i64, _: Timestamp) -> Result<String, String> {
+        fn sign(
+            &self,
+            _: &str,
+            usages: &[String],
+            seconds: i64,
+            _: Timestamp,
+        ) -> Result<String, SignerError> {
             Ok(format!("{} for {seconds}", usages.join("+")))
         }
     }

@@ -203,7 +203,7 @@ pub fn plan(view: &View<'_>) -> Plan {
     };
     status.observed_generation = generation;
     let condition = match counts(view) {
-        Err(message) => ("False", "SyncFailed", message),
+        Err(error) => ("False", "SyncFailed", error.to_string()),
         Ok(_) if status.disruptions_allowed > Some(0) => ("True", "SufficientPods", String::new()),
         Ok(_) => ("False", "InsufficientPods", String::new()),
     };
@@ -216,9 +216,18 @@ pub fn plan(view: &View<'_>) -> Plan {
     Plan { actions, requeue_after }
 }
 
-fn counts(view: &View<'_>) -> Result<PodCounts, String> {
+/// Why the expected number of pods is unknown, in upstream's words.
+#[derive(Debug, thiserror::Error)]
+enum CountError {
+    #[error("invalid value for IntOrString: {0:?}")]
+    Malformed(IntOrString),
+    #[error("found no controllers for pod {0:?}")]
+    NoController(String),
+}
+
+fn counts(view: &View<'_>) -> Result<PodCounts, CountError> {
     let spec = view.budget.spec.clone().unwrap_or_default();
-    let malformed = |amount: &IntOrString| format!("invalid value for IntOrString: {amount:?}");
+    let malformed = |amount: &IntOrString| CountError::Malformed(amount.clone());
     if let Some(max) = &spec.max_unavailable {
         let (expected, unmanaged) = expected(view)?;
         let unavailable = count(max, expected, Round::Up).ok_or_else(|| malformed(max))?;
@@ -238,7 +247,7 @@ fn counts(view: &View<'_>) -> Result<PodCounts, String> {
 }
 
 /// Returns the total replica count of the pods' controllers, and the number of pods without a controller.
-fn expected(view: &View<'_>) -> Result<(i32, usize), String> {
+fn expected(view: &View<'_>) -> Result<(i32, usize), CountError> {
     let mut scales: BTreeMap<String, i32> = BTreeMap::new();
     let mut unmanaged = 0;
     let mut seen: BTreeSet<&str> = BTreeSet::new();
@@ -251,8 +260,7 @@ fn expected(view: &View<'_>) -> Result<(i32, usize), String> {
             continue;
         }
         let Some((uid, replicas)) = (view.scale)(owner) else {
-            let name = pod.metadata.name.as_deref().unwrap_or_default();
-            return Err(format!("found no controllers for pod {name:?}"));
+            return Err(CountError::NoController(pod.metadata.name.clone().unwrap_or_default()));
         };
         scales.insert(uid, replicas);
     }

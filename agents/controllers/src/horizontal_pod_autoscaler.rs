@@ -491,7 +491,7 @@ impl HpaSync<'_> {
             samples: samples(list, resource, container),
             now: self.view.now,
         })
-        .map_err(&metric_error)?;
+        .map_err(|error| metric_error(error.to_string()))?;
         let average = format_quantity(resource, proposal.average);
         let current = json!({"averageUtilization": proposal.utilization, "averageValue": average});
         let name = match (container, proposal.utilization) {

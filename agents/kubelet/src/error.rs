@@ -9,9 +9,19 @@ pub enum KubeletError {
     /// The HTTPS server failed to start.
     #[error("failed to start the kubelet server: {0}")]
     Server(String),
-    /// A configuration value is invalid.
-    #[error("invalid kubelet configuration: {0}")]
-    Configuration(String),
+    /// An eviction threshold, a grace period or a reservation is invalid.
+    #[error("invalid kubelet configuration: invalid {what} {value:?}")]
+    Configuration {
+        /// The kind of setting.
+        what: &'static str,
+        /// The invalid part of it.
+        value: String,
+    },
+    /// A soft eviction threshold for this signal has no grace period.
+    #[error(
+        "invalid kubelet configuration: grace period must be specified for the soft eviction threshold {0}"
+    )]
+    NoGracePeriod(&'static str),
     /// A filesystem operation failed.
     #[error("failed to {operation}")]
     Io {

@@ -88,7 +88,7 @@ pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, Serve
 pub use error::KubeletError;
 pub use mounts::unmount_and_remove;
 pub use policy_enforcer::PolicyEnforcer;
-pub use registries::Registries;
+pub use registries::{Registries, RegistriesError};
 
 /// Maximum number of concurrent API requests, not counting informers and node lease renewals.
 const REQUESTS_MAX: usize = 2;
@@ -103,8 +103,8 @@ pub async fn run(
     informers: Arc<Informers>,
     stop: CancellationToken,
 ) -> Result<(), KubeletError> {
-    let thresholds = eviction::thresholds::of(&config).map_err(KubeletError::Configuration)?;
-    let reserved = machine::reserved(&config).map_err(KubeletError::Configuration)?;
+    let thresholds = eviction::thresholds::of(&config)?;
+    let reserved = machine::reserved(&config)?;
     let listener = listener::listen(&config.server, config.node_ip).await?;
     // containerd must outlive every task that uses it.
     let containerd = Tasks::new(informers.health());

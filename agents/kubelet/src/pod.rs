@@ -6,6 +6,7 @@ pub(crate) mod downward_api;
 pub(crate) mod env;
 pub(crate) mod env_file;
 pub(crate) mod ephemeral;
+pub(crate) mod error;
 pub(crate) mod identity;
 pub(crate) mod object_cache;
 pub(crate) mod resources;

@@ -1,6 +1,7 @@
 //! The kubelet's interface to the component that enforces NetworkPolicies. Upstream has none, because there the CNI
 //! plugin learns of each sandbox from the runtime.
 
+use std::error::Error;
 use std::fmt::Debug;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -18,5 +19,9 @@ pub trait PolicyEnforcer: Debug + Send + Sync {
 
     /// Completes once the policies of the pod apply to its reported address. A pod `is_new` until it has had a
     /// container.
-    fn enforced<'a>(&'a self, pod: &'a Pod, is_new: bool) -> BoxFuture<'a, Result<(), String>>;
+    fn enforced<'a>(
+        &'a self,
+        pod: &'a Pod,
+        is_new: bool,
+    ) -> BoxFuture<'a, Result<(), Box<dyn Error + Send + Sync>>>;
 }

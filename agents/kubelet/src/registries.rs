@@ -58,35 +58,44 @@ struct Tls {
     insecure_skip_verify: bool,
 }
 
+/// A mistake in `registries.yaml`.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum RegistriesError {
+    #[error(transparent)]
+    Syntax(#[from] yaml_serde::Error),
+    #[error("{0:?} is not a registry; use HOST or HOST:PORT, without a scheme or path")]
+    Host(String),
+    #[error("mirrors.{host}.endpoint: {url:?} is not an http:// or https:// URL")]
+    Endpoint { host: String, url: String },
+    #[error("configs.{0}.tls: cert_file and key_file must be set together")]
+    KeyPair(String),
+    #[error("configs.{host}.tls: {} is not the absolute path of a file", .file.display())]
+    File { host: String, file: PathBuf },
+}
+
 impl Registries {
     /// Parses and validates the file. The error names the field.
-    pub fn parse(text: &str) -> Result<Registries, String> {
-        let parsed = yaml_serde::from_str::<Option<Registries>>(text)
-            .map_err(|error| error.to_string())?
-            .unwrap_or_default();
+    pub fn parse(text: &str) -> Result<Registries, RegistriesError> {
+        let parsed = yaml_serde::from_str::<Option<Registries>>(text)?.unwrap_or_default();
         let mut hosts = parsed.mirrors.keys().filter(|host| *host != ANY).chain(parsed.configs.keys());
         let is_host =
             |host: &str| host.parse::<http::uri::Authority>().is_ok() && !host.starts_with(['.', '*']);
         if let Some(host) = hosts.find(|host| !is_host(host)) {
-            return Err(format!(
-                "{host:?} is not a registry; use HOST or HOST:PORT, without a scheme or path"
-            ));
+            return Err(RegistriesError::Host(host.clone()));
         }
         for (host, mirror) in &parsed.mirrors {
             if let Some(url) = mirror.endpoint.iter().find(|url| authority(url).is_none()) {
-                return Err(format!("mirrors.{host}.endpoint: {url:?} is not an http:// or https:// URL"));
+                return Err(RegistriesError::Endpoint { host: host.clone(), url: url.clone() });
             }
         }
         for (host, HostConfig { tls, .. }) in &parsed.configs {
             if tls.cert_file.is_some() != tls.key_file.is_some() {
-                return Err(format!("configs.{host}.tls: cert_file and key_file must be set together"));
+                return Err(RegistriesError::KeyPair(host.clone()));
             }
             let mut files = [&tls.ca_file, &tls.cert_file, &tls.key_file].into_iter().flatten();
             if let Some(file) = files.find(|file| !file.is_absolute() || !file.is_file()) {
-                return Err(format!(
-                    "configs.{host}.tls: {} is not the absolute path of a file",
-                    file.display()
-                ));
+                return Err(RegistriesError::File { host: host.clone(), file: file.clone() });
             }
         }
         Ok(parsed)
@@ -187,7 +196,7 @@ mod tests {
             ("configs: {a: {tls: {ca_file: ca.crt}}}", "absolute path"),
             ("configs: {a: {tls: {key_file: /key}}}", "set together"),
         ] {
-            let error = Registries::parse(text).expect_err(text);
+            let error = Registries::parse(text).expect_err(text).to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -3,6 +3,7 @@
 
 mod cri_config;
 mod dns;
+pub(crate) mod error;
 pub(crate) mod log_rotation;
 pub(crate) mod manager;
 pub(crate) mod observed;

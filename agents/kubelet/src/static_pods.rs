@@ -75,7 +75,7 @@ fn read(dir: &Path, node_name: &str, known: &StaticPods, now: Timestamp) -> BTre
     };
     for path in paths.iter().filter(is_wanted).take(FILES_MAX) {
         let parsed = fs::read_to_string(path)
-            .map_err(|error| error.to_string())
+            .map_err(ManifestError::Read)
             .and_then(|text| parse(&text, &path.to_string_lossy(), node_name, now));
         match parsed {
             Ok(pod) => {
@@ -88,21 +88,38 @@ fn read(dir: &Path, node_name: &str, known: &StaticPods, now: Timestamp) -> BTre
                 let kept = known.get(&uid).cloned().unwrap_or_else(|| Arc::new(pod));
                 pods.insert(uid, kept);
             }
-            Err(error) => tracing::warn!(?path, error, "ignoring invalid static pod manifest"),
+            Err(error) => tracing::warn!(?path, %error, "ignoring invalid static pod manifest"),
         }
     }
     pods
 }
 
+/// Why a file is not a static pod.
+#[derive(Debug, thiserror::Error)]
+enum ManifestError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Syntax(#[from] yaml_serde::Error),
+    #[error(transparent)]
+    Schema(#[from] serde_json::Error),
+    #[error("{0}")]
+    Invalid(&'static str),
+}
+
 /// Parses a manifest and applies upstream's static pod defaults.
-fn parse(text: &str, path: &str, node_name: &str, now: Timestamp) -> Result<Pod, String> {
-    let value: serde_json::Value = yaml_serde::from_str(text).map_err(|error| error.to_string())?;
+fn parse(text: &str, path: &str, node_name: &str, now: Timestamp) -> Result<Pod, ManifestError> {
+    let value: serde_json::Value = yaml_serde::from_str(text)?;
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
-        return Err("manifest must have kind Pod and apiVersion v1".to_owned());
+        return Err(ManifestError::Invalid("manifest must have kind Pod and apiVersion v1"));
     }
-    let mut pod: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let mut pod: Pod = serde_json::from_value(value)?;
     let meta = &mut pod.metadata;
-    let name = meta.name.as_deref().filter(|name| !name.is_empty()).ok_or("metadata.name is required")?;
+    let name = meta
+        .name
+        .as_deref()
+        .filter(|name| !name.is_empty())
+        .ok_or(ManifestError::Invalid("metadata.name is required"))?;
     meta.name = Some(format!("{}-{}", name, node_name.to_lowercase()));
     meta.namespace =
         meta.namespace.take().filter(|own| !own.is_empty()).or_else(|| Some("default".to_owned()));
@@ -116,11 +133,11 @@ fn parse(text: &str, path: &str, node_name: &str, now: Timestamp) -> Result<Pod,
         .spec
         .as_mut()
         .filter(|spec| !spec.containers.is_empty())
-        .ok_or("spec.containers must not be empty")?;
+        .ok_or(ManifestError::Invalid("spec.containers must not be empty"))?;
     spec.node_name = Some(node_name.to_owned());
     let uses_account = spec.service_account_name.as_deref().is_some_and(|account| !account.is_empty());
     if uses_account {
-        return Err("a static pod must not refer to a ServiceAccount".to_owned());
+        return Err(ManifestError::Invalid("a static pod must not refer to a ServiceAccount"));
     }
     spec.automount_service_account_token = None;
     // Static pods are never evicted by taints.
@@ -197,7 +214,7 @@ mod tests {
     const FILE: &str = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: web\nspec:\n  containers:\n  - name: c\n    image: i\n";
 
     #[test]
-    fn manifest_becomes_a_pod_bound_to_this_node() -> Result<(), String> {
+    fn manifest_becomes_a_pod_bound_to_this_node() -> Result<(), ManifestError> {
         let pod = parse(FILE, "/pods/web.yaml", "Worker-1", Timestamp::UNIX_EPOCH)?;
         assert_eq!(pod.metadata.name.as_deref(), Some("web-worker-1"));
         assert_eq!(pod.metadata.namespace.as_deref(), Some("default"));
@@ -219,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn mirror_pod_references_its_static_pod_and_node() -> Result<(), String> {
+    fn mirror_pod_references_its_static_pod_and_node() -> Result<(), ManifestError> {
         let pod = parse(FILE, "/pods/web.yaml", "n", Timestamp::UNIX_EPOCH)?;
         let node = Node::default();
         let mirror = mirror(&pod, &node);

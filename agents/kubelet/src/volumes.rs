@@ -5,6 +5,7 @@ mod atomic_writer;
 mod claim;
 pub(crate) mod csi;
 mod empty_dir;
+pub(crate) mod error;
 mod fs_group;
 mod host_path;
 pub(crate) mod image;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, Result, bail, ensure};
 use cluster::pki::x509::CertificateAuthority;
-use controllers::certificates::{CertificateSigner, CsrSubject};
+use controllers::certificates::{CertificateSigner, CsrSubject, SignerError};
 use jiff::Timestamp;
 use rustls::pki_types::CertificateSigningRequestDer;
 use rustls::pki_types::pem::PemObject;
@@ -18,8 +18,8 @@ use x509_parser::prelude::FromDer;
 pub(crate) struct CsrSigner(pub(crate) CertificateAuthority);
 
 impl CertificateSigner for CsrSigner {
-    fn read(&self, request_pem: &str) -> Result<CsrSubject, String> {
-        read(request_pem).map_err(|error| format!("{error:#}"))
+    fn read(&self, request_pem: &str) -> Result<CsrSubject, SignerError> {
+        Ok(read(request_pem)?)
     }
 
     fn sign(
@@ -28,7 +28,7 @@ impl CertificateSigner for CsrSigner {
         usages: &[String],
         seconds: i64,
         now: Timestamp,
-    ) -> Result<String, String> {
+    ) -> Result<String, SignerError> {
         let sign = || -> Result<String> {
             if read(request_pem)?.organizations.len() > 1 {
                 // The certificate would contain only the last one.
@@ -42,7 +42,7 @@ impl CertificateSigner for CsrSigner {
                 now + time::Duration::seconds(seconds),
             )
         };
-        sign().map_err(|error| format!("{error:#}"))
+        Ok(sign()?)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Connects the kubelet to the proxy's NetworkPolicy enforcer. Neither crate depends on the other.
 
+use std::error::Error;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -26,7 +27,11 @@ impl PolicyEnforcer for PolicyGate {
         self.0.forget(uid);
     }
 
-    fn enforced<'a>(&'a self, pod: &'a Pod, is_new: bool) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move { self.0.wait(pod, is_new).await.map_err(|error| error.to_string()) })
+    fn enforced<'a>(
+        &'a self,
+        pod: &'a Pod,
+        is_new: bool,
+    ) -> BoxFuture<'a, Result<(), Box<dyn Error + Send + Sync>>> {
+        Box::pin(async move { Ok(self.0.wait(pod, is_new).await?) })
     }
 }

@@ -50,7 +50,7 @@ impl WorkerArgs {
         let Some(path) = self.private_registry.as_deref().or(default).filter(|_| !self.teardown) else {
             return Ok(Registries::default());
         };
-        let parsed = Registries::parse(&files::read_to_string(path)?).map_err(anyhow::Error::msg);
+        let parsed = Registries::parse(&files::read_to_string(path)?);
         parsed.with_context(|| format!("invalid registry configuration in {}", path.display()))
     }
 

@@ -50,18 +50,35 @@ impl fmt::Display for Edn {
     }
 }
 
-/// Parses a sequence of values.
-pub(crate) fn parse(text: &str) -> Result<Vec<Edn>, String> {
+/// Text that is not EDN, or uses a part of it that is not supported.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum SyntaxError {
+    #[error("values are nested more than {} deep", DEPTH_MAX)]
+    TooDeep,
+    #[error("unexpected end of the input")]
+    End,
+    #[error("unexpected {0}")]
+    Unexpected(char),
+    #[error("a map has a key without a value")]
+    OddMap,
+    #[error("discarded values (#_) are not supported")]
+    Discard,
+    #[error("unterminated string")]
+    OpenString,
+}
+
+/// Parses a sequence of values. An error comes with its line number.
+pub(crate) fn parse(text: &str) -> Result<Vec<Edn>, (usize, SyntaxError)> {
     let mut rest = text;
-    values(&mut rest, None, 0).map_err(|problem| {
-        format!("line {}: {problem}", text[..text.len() - rest.len()].matches('\n').count() + 1)
-    })
+    let parsed = values(&mut rest, None, 0);
+    parsed.map_err(|error| (text[..text.len() - rest.len()].matches('\n').count() + 1, error))
 }
 
 /// Consumes values up to and including `close`, or up to the end of the input.
-fn values(rest: &mut &str, close: Option<char>, depth: usize) -> Result<Vec<Edn>, String> {
+fn values(rest: &mut &str, close: Option<char>, depth: usize) -> Result<Vec<Edn>, SyntaxError> {
     if depth > DEPTH_MAX {
-        return Err(format!("values are nested more than {DEPTH_MAX} deep"));
+        return Err(SyntaxError::TooDeep);
     }
     let mut items = Vec::new();
     loop {
@@ -72,8 +89,8 @@ fn values(rest: &mut &str, close: Option<char>, depth: usize) -> Result<Vec<Edn>
         *rest = chars.as_str();
         match first {
             _ if first == close => return Ok(items),
-            None => return Err("unexpected end of the input".to_owned()),
-            Some(c @ (']' | ')' | '}')) => return Err(format!("unexpected {c}")),
+            None => return Err(SyntaxError::End),
+            Some(c @ (']' | ')' | '}')) => return Err(SyntaxError::Unexpected(c)),
             Some(';') => *rest = rest.split_once('\n').map_or("", |(_, after)| after),
             Some('[') => items.push(Edn::List(values(rest, Some(']'), depth + 1)?)),
             Some('(') => items.push(Edn::List(values(rest, Some(')'), depth + 1)?)),
@@ -83,7 +100,7 @@ fn values(rest: &mut &str, close: Option<char>, depth: usize) -> Result<Vec<Edn>
             }
             Some('{') => match values(rest, Some('}'), depth + 1)? {
                 pairs if pairs.len().is_multiple_of(2) => items.push(Edn::Map(pairs)),
-                _ => return Err("a map has a key without a value".to_owned()),
+                _ => return Err(SyntaxError::OddMap),
             },
             Some('"') => items.push(Edn::Text(string(rest)?)),
             Some(first) => {
@@ -93,7 +110,7 @@ fn values(rest: &mut &str, close: Option<char>, depth: usize) -> Result<Vec<Edn>
                 *rest = &rest[end..];
                 match token {
                     "nil" => items.push(Edn::Nil),
-                    "#_" => return Err("discarded values (#_) are not supported".to_owned()),
+                    "#_" => return Err(SyntaxError::Discard),
                     _ if first == '#' && !token.starts_with("##") => {}
                     _ => items.push(Edn::Atom(token.to_owned())),
                 }
@@ -103,7 +120,7 @@ fn values(rest: &mut &str, close: Option<char>, depth: usize) -> Result<Vec<Edn>
 }
 
 /// Consumes a string whose opening quote has been consumed.
-fn string(rest: &mut &str) -> Result<String, String> {
+fn string(rest: &mut &str) -> Result<String, SyntaxError> {
     let (mut text, mut chars) = (String::new(), rest.chars());
     while let Some(c) = chars.next() {
         match c {
@@ -120,5 +137,5 @@ fn string(rest: &mut &str) -> Result<String, String> {
             c => text.push(c),
         }
     }
-    Err("unterminated string".to_owned())
+    Err(SyntaxError::OpenString)
 }

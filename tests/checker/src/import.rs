@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use crate::edn::SyntaxError;
 use crate::edn::{self, Edn};
 use crate::history::{History, Status, Step, Transaction};
 use crate::registers::{Register, RegisterOp};
@@ -28,12 +29,36 @@ pub enum Imported {
     Checked(Finding),
 }
 
+/// Why a file is not a history. Events are numbered from 1.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ImportError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("line {0}: {1}")]
+    Edn(usize, SyntaxError),
+    #[error("line {0}: expected PROCESS :TYPE :F VALUE")]
+    LogLine(usize),
+    #[error("{0} lacks :process, :type or :f")]
+    Incomplete(String),
+    #[error("event {0}: invalid process {1}")]
+    Process(u64, String),
+    #[error("event {0}: unknown type {1}")]
+    Type(u64, String),
+    #[error("event {0}: process {1} already has an operation in flight")]
+    Overlap(u64, u64),
+    #[error("event {0}: process {1} did not invoke {2}")]
+    NotInvoked(u64, u64, String),
+    #[error("event {0}: unsupported operation {1}")]
+    Unsupported(u64, String),
+}
+
 /// Detects the format of `text` and reads it.
-pub fn read(text: &str) -> Result<Imported, String> {
+pub fn read(text: &str) -> Result<Imported, ImportError> {
     let start = text.trim_start();
     let inside = start.strip_prefix('{').map(str::trim_start);
     if start.starts_with('"') || inside.is_some_and(|inside| inside.starts_with(['"', '}'])) {
-        let history = History::from_json(text.as_bytes()).map_err(|error| error.to_string())?;
+        let history = History::from_json(text.as_bytes())?;
         return Ok(Imported::Native(Box::new(history)));
     }
     let is_edn = start.starts_with(['{', '[', '(', '#', ';']);
@@ -78,8 +103,8 @@ struct Event {
     value: Edn,
 }
 
-fn edn_events(text: &str) -> Result<Vec<Event>, String> {
-    let values = edn::parse(text)?;
+fn edn_events(text: &str) -> Result<Vec<Event>, ImportError> {
+    let values = edn::parse(text).map_err(|(line, error)| ImportError::Edn(line, error))?;
     let values = if let [Edn::List(all)] = values.as_slice() { all } else { &values };
     let event = |op: &Edn| {
         Some(Event {
@@ -90,10 +115,10 @@ fn edn_events(text: &str) -> Result<Vec<Event>, String> {
             value: op.get(":value").cloned().unwrap_or(Edn::Nil),
         })
     };
-    values.iter().map(|op| event(op).ok_or_else(|| format!("{op} lacks :process, :type or :f"))).collect()
+    values.iter().map(|op| event(op).ok_or_else(|| ImportError::Incomplete(op.to_string()))).collect()
 }
 
-fn log_events(text: &str) -> Result<Vec<Event>, String> {
+fn log_events(text: &str) -> Result<Vec<Event>, ImportError> {
     let event = |line: &str| {
         let fields = edn::parse(line.split_once(" - ").map_or(line, |(_, event)| event)).ok()?;
         let [process, Edn::Atom(kind), Edn::Atom(f), value, ..] = fields.as_slice() else { return None };
@@ -107,11 +132,7 @@ fn log_events(text: &str) -> Result<Vec<Event>, String> {
         kind.starts_with(':').then_some(event)
     };
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-    lines
-        .map(|(index, line)| {
-            event(line).ok_or_else(|| format!("line {}: expected PROCESS :TYPE :F VALUE", index + 1))
-        })
-        .collect()
+    lines.map(|(index, line)| event(line).ok_or(ImportError::LogLine(index + 1))).collect()
 }
 
 /// An invocation with its completion. The value is the completion's if it succeeded.
@@ -134,23 +155,23 @@ impl Paired {
         Highlight { actor: format!("process {}", self.client), from: self.called, until, text }
     }
 
-    fn unsupported(&self) -> String {
-        format!("event {}: unsupported operation {} {}", self.called, self.f, self.value)
+    fn unsupported(&self) -> ImportError {
+        ImportError::Unsupported(self.called, format!("{} {}", self.f, self.value))
     }
 }
 
-fn pair(events: Vec<Event>) -> Result<Vec<Paired>, String> {
+fn pair(events: Vec<Event>) -> Result<Vec<Paired>, ImportError> {
     let mut operations: Vec<Paired> = Vec::new();
     let mut pending: BTreeMap<u64, usize> = BTreeMap::new();
     for (at, Event { process, kind, f, key, value }) in (1..).zip(events) {
         if process.atom() == Some(":nemesis") {
             continue;
         }
-        let client = process.number().ok_or_else(|| format!("event {at}: invalid process {process}"))?;
+        let client = process.number().ok_or_else(|| ImportError::Process(at, process.to_string()))?;
         let status = match kind.as_str() {
             ":invoke" => {
                 if pending.insert(client, operations.len()).is_some() {
-                    return Err(format!("event {at}: process {client} already has an operation in flight"));
+                    return Err(ImportError::Overlap(at, client));
                 }
                 let status = Status::Indeterminate;
                 operations.push(Paired {
@@ -168,11 +189,11 @@ fn pair(events: Vec<Event>) -> Result<Vec<Paired>, String> {
             ":ok" => Status::Committed,
             ":fail" => Status::Aborted,
             ":info" => Status::Indeterminate,
-            _ => return Err(format!("event {at}: unknown type {kind}")),
+            _ => return Err(ImportError::Type(at, kind)),
         };
         let invoked =
             pending.remove(&client).map(|index| &mut operations[index]).filter(|invoked| invoked.f == f);
-        let operation = invoked.ok_or_else(|| format!("event {at}: process {client} did not invoke {f}"))?;
+        let operation = invoked.ok_or(ImportError::NotInvoked(at, client, f))?;
         (operation.returned, operation.status, operation.has_error) = (at, status, value != operation.value);
         if status == Status::Committed {
             operation.value = value;
@@ -181,7 +202,7 @@ fn pair(events: Vec<Event>) -> Result<Vec<Paired>, String> {
     Ok(operations)
 }
 
-fn registers(operations: &[Paired], failures_compare: bool) -> Result<Verdict, String> {
+fn registers(operations: &[Paired], failures_compare: bool) -> Result<Verdict, ImportError> {
     // A plain read is invoked with nil and a plain compare-and-set with a pair of scalars.
     let is_keyed = |operation: &Paired| match (operation.f.as_str(), operation.value.list()) {
         (":cas", Some([_, pair])) => pair.list().is_some(),
@@ -243,7 +264,7 @@ fn registers(operations: &[Paired], failures_compare: bool) -> Result<Verdict, S
 fn transactions(
     operations: &[Paired],
     steps: impl Fn(&Paired) -> Option<Vec<Step>>,
-) -> Result<Vec<Transaction>, String> {
+) -> Result<Vec<Transaction>, ImportError> {
     let convert = |operation: &Paired| {
         let Paired { client, called, returned, status, .. } = *operation;
         Ok(Transaction {

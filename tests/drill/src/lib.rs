@@ -24,6 +24,7 @@ pub mod jepsen;
 mod leases;
 pub mod live;
 pub mod local_cluster;
+pub mod names;
 pub mod nemesis;
 mod options;
 pub mod record;

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::live::Master;
+use crate::names::{self, UnknownName};
 use crate::nemesis::Nemesis;
 
 /// A drill. [`Drill::ALL`] describes each.
@@ -56,11 +57,10 @@ impl Drill {
 }
 
 impl FromStr for Drill {
-    type Err = String;
+    type Err = UnknownName;
 
-    fn from_str(name: &str) -> Result<Drill, String> {
-        let found = Drill::ALL.iter().find(|entry| entry.1 == name).map(|entry| entry.0);
-        found.ok_or_else(|| format!("choose from {}", Drill::ALL.map(|entry| entry.1).join(", ")))
+    fn from_str(name: &str) -> Result<Drill, UnknownName> {
+        names::find("drill", &Drill::ALL.map(|entry| (entry.0, entry.1)), name)
     }
 }
 

@@ -11,6 +11,7 @@ use std::io::{self, Write};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use checker::Verdict;
 use store_api::{
@@ -124,7 +125,9 @@ pub(crate) fn run(length: usize, durability: Durability, out: &mut dyn Write) ->
     let (workloads, mut points, mut seen) = (workloads(length), 0, HashSet::new());
     let checked = on_new_thread("crash-states".to_owned(), || -> Result<(), Verdict> {
         for steps in &workloads {
-            let failed = |what, detail| Verdict::violation(what, format!("workload {steps:?}\n{detail}"));
+            let failed = |what: anyhow::Error, detail| {
+                Verdict::violation(format!("{what:#}"), format!("workload {steps:?}\n{detail}"))
+            };
             let recording = simulate(durability, |world| record(world, steps))
                 .map_err(|what| failed(what, String::new()))?;
             points += recording.disk.crash_points();
@@ -160,25 +163,25 @@ pub(crate) fn run(length: usize, durability: Durability, out: &mut dyn Write) ->
     Ok(match checked {
         Ok(Ok(())) => Verdict::Pass,
         Ok(Err(violation)) => violation,
-        Err(panic) => Verdict::violation("the run panicked", panic),
+        Err(panic) => Verdict::violation("the run panicked", panic.to_string()),
     })
 }
 
 /// Runs `scenario` in a world of one member.
-fn simulate<T, F>(durability: Durability, scenario: impl FnOnce(World) -> F) -> Result<T, String>
+fn simulate<T, F>(durability: Durability, scenario: impl FnOnce(World) -> F) -> Result<T>
 where
-    F: Future<Output = Result<T, String>>,
+    F: Future<Output = Result<T>>,
 {
     let mut config = WorldConfig { members: 1, ..WorldConfig::new(1) };
     (config.disk.durability, config.disk.stall_one_in) = (durability, 0);
     let run = env::run(config, |world| async move {
         let result = scenario(world.clone()).await;
-        world.panics().into_iter().next().map_or(result, Err)
+        world.panics().into_iter().next().map_or(result, |panic| Err(anyhow!(panic)))
     });
-    run.outcome.map_err(|stalled| stalled.to_string())?
+    run.outcome.map_err(|stalled| anyhow!("{stalled}"))?
 }
 
-async fn start(world: &World) -> Result<StoreHandle, String> {
+async fn start(world: &World) -> Result<StoreHandle> {
     let config = ReplicaConfig::new("simulated", world.member(MEMBER), vec![world.member(MEMBER)]);
     let config = ReplicaConfig {
         log: LogConfig { segment_bytes: SEGMENT_BYTES, first_segment_bytes: SEGMENT_BYTES, ..config.log },
@@ -187,27 +190,24 @@ async fn start(world: &World) -> Result<StoreHandle, String> {
         ..config
     };
     let started =
-        world.start(MEMBER, |env| Replica::start(env, config)).await.map_err(|killed| killed.to_string())?;
-    let store = started.map_err(|error| format!("the member failed to start: {error}"))?.handle();
+        world.start(MEMBER, |env| Replica::start(env, config)).await.map_err(|killed| anyhow!("{killed}"))?;
+    let store = started.context("the member failed to start")?.handle();
     let reader = store.clone();
     let barrier =
         world.start(MEMBER, |_| async move { reader.barrier(Consistency::Linearizable, TIMEOUT).await });
-    barrier
-        .await
-        .map_err(|killed| killed.to_string())?
-        .map_err(|error| format!("the member does not serve: {error}"))?;
+    barrier.await.map_err(|killed| anyhow!("{killed}"))?.context("the member does not serve")?;
     Ok(store)
 }
 
-async fn propose(world: &World, store: &StoreHandle, command: Command) -> Result<(), String> {
+async fn propose(world: &World, store: &StoreHandle, command: Command) -> Result<()> {
     let store = store.clone();
     let reply = world
         .start(MEMBER, |_| async move { store.propose(command, WriteContext::default(), TIMEOUT).await });
     let reply = reply.await.unwrap_or_else(|killed| Err(WriteError::Stopped(killed.to_string())));
-    reply.map(drop).map_err(|error| format!("a write failed: {error}"))
+    reply.map(drop).context("a write failed")
 }
 
-async fn record(world: World, steps: &[Step]) -> Result<Recording, String> {
+async fn record(world: World, steps: &[Step]) -> Result<Recording> {
     let disk = world.disk(MEMBER);
     disk.start_journal();
     let mut store = start(&world).await?;
@@ -230,18 +230,17 @@ async fn record(world: World, steps: &[Step]) -> Result<Recording, String> {
 }
 
 /// Starts a member on `image`, and checks that its state is one of `allowed`.
-async fn recover(world: World, image: &Image, allowed: &[Model]) -> Result<(), String> {
+async fn recover(world: World, image: &Image, allowed: &[Model]) -> Result<()> {
     world.disk(MEMBER).load(image);
     let store = start(&world).await?;
     let all = Range::now(KeyRange { start: Bytes::new(), end: None });
-    let read = store.range(&all, Consistency::Local, TIMEOUT).await.map_err(|error| error.to_string())?;
+    let read = store.range(&all, Consistency::Local, TIMEOUT).await?;
     let values = read.kvs.iter().map(|kv| (kv.key.clone(), kv.value.clone())).collect();
     let mut found = Model { writes: read.revision.0 - 1, compacted: store.status().compacted, values };
-    if !allowed.contains(&found) {
-        let (revision, compacted) = (read.revision, found.compacted);
-        return Err(format!(
-            "a write was lost or invented: the store is at revision {revision}, compacted to {compacted}"
-        ));
-    }
+    let (revision, compacted) = (read.revision, found.compacted);
+    ensure!(
+        allowed.contains(&found),
+        "a write was lost or invented: the store is at revision {revision}, compacted to {compacted}"
+    );
     propose(&world, &store, found.apply(Step::Put).expect("invariant: a put has a command")).await
 }

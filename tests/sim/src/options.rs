@@ -108,11 +108,11 @@ impl Display for DiskMutant {
 }
 
 impl FromStr for DiskMutant {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(name: &str) -> Result<DiskMutant, String> {
+    fn from_str(name: &str) -> anyhow::Result<DiskMutant> {
         let mut all = [DiskMutant::AcknowledgeBeforeSync, DiskMutant::WipeOnPowerLoss].into_iter();
         let found = all.find(|mutant| mutant.to_string() == name);
-        found.ok_or_else(|| "unknown mutant; expected early-sync or empty-disk".to_owned())
+        found.ok_or_else(|| anyhow::anyhow!("unknown mutant; expected early-sync or empty-disk"))
     }
 }

@@ -14,18 +14,18 @@ use crate::scenario;
 use crate::verdict::SeedReport;
 
 /// Runs `work` on a new thread, so that thread-local state starts fresh. Fails with the message of a panic.
-pub(crate) fn on_new_thread<T: Send>(name: String, work: impl FnOnce() -> T + Send) -> Result<T, String> {
+pub(crate) fn on_new_thread<T: Send>(name: String, work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name(name).stack_size(STACK_BYTES);
-        let thread = builder.spawn_scoped(scope, work).map_err(|error| error.to_string())?;
-        thread.join().map_err(|panic| panic_text(panic.as_ref()).to_owned())
+        let thread = builder.spawn_scoped(scope, work)?;
+        thread.join().map_err(|panic| anyhow::anyhow!("{}", panic_text(panic.as_ref())))
     })
 }
 
 /// Runs one seed.
 pub fn run_seed(seed: u64, options: &SeedOptions) -> SeedReport {
     on_new_thread(format!("seed-{seed}"), || scenario::run(seed, options))
-        .unwrap_or_else(|reason| SeedReport::panicked(seed, &reason))
+        .unwrap_or_else(|reason| SeedReport::panicked(seed, &reason.to_string()))
 }
 
 /// Runs `seeds`, `jobs` at a time, and passes the reports to `each` in seed order until it breaks.

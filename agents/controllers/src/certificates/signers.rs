@@ -116,44 +116,60 @@ pub fn approval(
     }
 }
 
+/// The constraint of a signer that a request violates, in upstream's words.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Violation {
+    /// The rule for the subject.
+    #[error("subject {0}")]
+    Subject(&'static str),
+    /// The kind of name that is not allowed.
+    #[error("{0} subjectAltNames are not allowed")]
+    AltNames(&'static str),
+    /// The usages that are allowed.
+    #[error("usages did not match [{}]", .0.join(" "))]
+    Usages([&'static str; 3]),
+}
+
 /// Validates a request against the signer's constraints.
-pub fn check(signer: Signer, subject: &CsrSubject, usages: &[String]) -> Result<(), String> {
-    let require = |holds: bool, cause: &str| if holds { Ok(()) } else { Err(cause.to_owned()) };
+pub fn check(signer: Signer, subject: &CsrSubject, usages: &[String]) -> Result<(), Violation> {
+    let require = |holds: bool, violation| if holds { Ok(()) } else { Err(violation) };
     let given: BTreeSet<&str> = usages.iter().map(String::as_str).collect();
     let require_node_subject = || {
-        require(subject.organizations == [NODES], "subject organization is not system:nodes")?;
+        require(subject.organizations == [NODES], Violation::Subject("organization is not system:nodes"))?;
         require(
             subject.common_name.starts_with(NODE_USER),
-            "subject common name does not begin with system:node: ",
+            Violation::Subject("common name does not begin with system:node: "),
         )
     };
-    let exactly = |auth: &str| {
+    let exactly = |auth: &'static str| {
         let allowed = ["digital signature", "key encipherment", auth];
         let complete = given.contains("digital signature") && given.contains(auth);
-        let cause = format!("usages did not match [digital signature key encipherment {auth}]");
-        require(complete && given.iter().all(|usage| allowed.contains(usage)), &cause)
+        require(complete && given.iter().all(|usage| allowed.contains(usage)), Violation::Usages(allowed))
     };
     match signer {
         Signer::LegacyUnknown => Ok(()),
         Signer::Client => {
             let is_master = subject.organizations.iter().any(|group| group == "system:masters");
-            require(!is_master, "subject organization system:masters is not allowed")?;
+            require(!is_master, Violation::Subject("organization system:masters is not allowed"))?;
             let allowed = ["client auth", "digital signature", "key encipherment"];
             let fits = given.contains("client auth") && given.iter().all(|usage| allowed.contains(usage));
-            require(fits, "usages did not match [client auth digital signature key encipherment]")
+            require(fits, Violation::Usages(allowed))
         }
         Signer::KubeletClient => {
             require_node_subject()?;
-            require(subject.dns_names.is_empty(), "DNS subjectAltNames are not allowed")?;
-            require(subject.addresses.is_empty(), "IP subjectAltNames are not allowed")?;
-            require(!subject.has_other_names, "Email and URI subjectAltNames are not allowed")?;
+            require(subject.dns_names.is_empty(), Violation::AltNames("DNS"))?;
+            require(subject.addresses.is_empty(), Violation::AltNames("IP"))?;
+            require(!subject.has_other_names, Violation::AltNames("Email and URI"))?;
             exactly("client auth")
         }
         Signer::KubeletServing => {
             require_node_subject()?;
             let names_a_server = !subject.dns_names.is_empty() || !subject.addresses.is_empty();
-            require(names_a_server, "subject dnsnames and ips are empty: at least one is required")?;
-            require(!subject.has_other_names, "Email and URI subjectAltNames are not allowed")?;
+            require(
+                names_a_server,
+                Violation::Subject("dnsnames and ips are empty: at least one is required"),
+            )?;
+            require(!subject.has_other_names, Violation::AltNames("Email and URI"))?;
             exactly("server auth")
         }
     }

@@ -90,7 +90,7 @@ impl Executor<'_> {
             }),
             Action::Count { resource, namespace } => {
                 let count = object_count::count(client, resource, namespace).await;
-                Ok(count.map_or_else(Response::ReadFailed, Response::Count))
+                Ok(count.map_or_else(|error| Response::ReadFailed(error.to_string()), Response::Count))
             }
             Action::DeleteNamespaceContent { name } => {
                 namespace_content::delete_all(client, name).await.map(Response::NamespaceContent)

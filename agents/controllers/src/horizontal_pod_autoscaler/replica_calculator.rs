@@ -166,8 +166,22 @@ fn is_starting(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
     ready.status == "False" && started.as_second() + INITIAL_READINESS > changed
 }
 
+/// Why the metrics give no recommendation, in upstream's words.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum CalculatorError {
+    #[error("no pods returned by selector while calculating replica count")]
+    NoPods,
+    #[error("did not receive metrics for targeted pods (pods might be unready)")]
+    NoMetrics,
+    #[error("no metrics returned matched known pods")]
+    NoMatch,
+    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    MissingRequest { resource: String, container: String, pod: String },
+}
+
 /// Returns each pod's request for the resource, in milli-units.
-fn requests(input: &CalculatorInput<'_>) -> Result<BTreeMap<String, i64>, String> {
+fn requests(input: &CalculatorInput<'_>) -> Result<BTreeMap<String, i64>, CalculatorError> {
     let mut requests = BTreeMap::new();
     for pod in input.pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
@@ -179,11 +193,8 @@ fn requests(input: &CalculatorInput<'_>) -> Result<BTreeMap<String, i64>, String
             let resources = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
             let own = resources.and_then(|all| all.get(input.resource)).and_then(quantity::milli);
             let Some(own) = own else {
-                let container = &container.name;
-                return Err(format!(
-                    "missing request for {} in container {container} of Pod {name}",
-                    input.resource
-                ));
+                let (resource, container) = (input.resource.to_owned(), container.name.clone());
+                return Err(CalculatorError::MissingRequest { resource, container, pod: name });
             };
             sum = sum.saturating_add(own);
         }
@@ -233,9 +244,9 @@ fn scaled_replicas(ratio: f64, count: usize) -> i32 {
 
 /// Computes a replica recommendation. As upstream does, this fills in missing metrics conservatively to
 /// dampen the change, and keeps the current count if that reverses the direction.
-pub fn propose(input: &CalculatorInput<'_>) -> Result<Proposal, String> {
+pub fn propose(input: &CalculatorInput<'_>) -> Result<Proposal, CalculatorError> {
     if input.pods.is_empty() {
-        return Err("no pods returned by selector while calculating replica count".to_owned());
+        return Err(CalculatorError::NoPods);
     }
     let groups = group(input);
     let counts = |name: &&String| !groups.ignored.contains(*name) && !groups.unready.contains(*name);
@@ -248,14 +259,13 @@ pub fn propose(input: &CalculatorInput<'_>) -> Result<Proposal, String> {
         .map(|(name, sample)| (name.clone(), sample.value))
         .collect();
     if values.is_empty() {
-        return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
+        return Err(CalculatorError::NoMetrics);
     }
     let requests = match input.goal {
         MetricGoal::Utilization(_) => requests(input)?,
         MetricGoal::AverageValue(_) => BTreeMap::new(),
     };
-    let no_requests = || "no metrics returned matched known pods".to_owned();
-    let first = usage(input.goal, &values, &requests).ok_or_else(no_requests)?;
+    let first = usage(input.goal, &values, &requests).ok_or(CalculatorError::NoMatch)?;
     let recommend =
         |replicas| Ok(Proposal { replicas, utilization: first.utilization, average: first.average });
     let counts_unready = !groups.unready.is_empty() && first.ratio > 1.0;
@@ -280,7 +290,7 @@ pub fn propose(input: &CalculatorInput<'_>) -> Result<Proposal, String> {
     if counts_unready {
         values.extend(groups.unready.iter().map(|name| (name.clone(), 0)));
     }
-    let second = usage(input.goal, &values, &requests).ok_or_else(no_requests)?;
+    let second = usage(input.goal, &values, &requests).ok_or(CalculatorError::NoMatch)?;
     let reverses = (first.ratio < 1.0 && second.ratio > 1.0) || (first.ratio > 1.0 && second.ratio < 1.0);
     let replicas = scaled_replicas(second.ratio, values.len());
     let is_backwards =
@@ -334,7 +344,10 @@ mod tests {
             samples,
             now,
         });
-        assert_eq!(proposal.map(|proposal| proposal.replicas), expected.map_err(str::to_owned));
+        assert_eq!(
+            proposal.map(|proposal| proposal.replicas).map_err(|error| error.to_string()),
+            expected.map_err(str::to_owned)
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::config::KubeletConfig;
+use crate::error::KubeletError;
 use crate::pod::resources::value;
 use crate::stats::{PodUsage, Snapshot};
 
@@ -134,7 +135,7 @@ impl Threshold {
 }
 
 /// Parses a comma-separated list of thresholds.
-pub(crate) fn parse(text: &str) -> Result<Vec<Threshold>, String> {
+pub(crate) fn parse(text: &str) -> Result<Vec<Threshold>, KubeletError> {
     let one = |part: &str| -> Option<Threshold> {
         let (name, minimum) = part.split_once('<')?;
         let minimum = match minimum.strip_suffix('%') {
@@ -144,25 +145,37 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Threshold>, String> {
         Some(Threshold { signal: Signal::named(name.trim())?, minimum, grace_period: Duration::ZERO })
     };
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    parts.map(|part| one(part).ok_or_else(|| format!("invalid eviction threshold {part:?}"))).collect()
+    parts
+        .map(|part| {
+            one(part).ok_or_else(|| KubeletError::Configuration {
+                what: "eviction threshold",
+                value: part.to_owned(),
+            })
+        })
+        .collect()
 }
 
 /// Parses the hard and soft thresholds of a configuration.
-pub(crate) fn of(config: &KubeletConfig) -> Result<Vec<Threshold>, String> {
+pub(crate) fn of(config: &KubeletConfig) -> Result<Vec<Threshold>, KubeletError> {
     all(&config.eviction_hard, &config.eviction_soft, &config.eviction_soft_grace_period)
 }
 
 /// Parses hard thresholds, soft thresholds and the grace periods of the latter.
-pub(crate) fn all(hard: &str, soft_thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> {
+pub(crate) fn all(
+    hard: &str,
+    soft_thresholds: &str,
+    grace_period: &str,
+) -> Result<Vec<Threshold>, KubeletError> {
     let mut all = parse(hard)?;
     all.extend(soft(soft_thresholds, grace_period)?);
     Ok(all)
 }
 
-fn soft(thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> {
+fn soft(thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, KubeletError> {
     let mut soft = parse(thresholds)?;
     for part in grace_period.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let invalid = || format!("invalid eviction grace period {part:?}");
+        let invalid =
+            || KubeletError::Configuration { what: "eviction grace period", value: part.to_owned() };
         let (name, text) = part.split_once('=').ok_or_else(invalid)?;
         let signal = Signal::named(name.trim()).ok_or_else(invalid)?;
         let period = client::duration::parse(text.trim())
@@ -172,10 +185,7 @@ fn soft(thresholds: &str, grace_period: &str) -> Result<Vec<Threshold>, String> 
         soft.iter_mut().filter(|one| one.signal == signal).for_each(|one| one.grace_period = period);
     }
     match soft.iter().find(|threshold| threshold.is_hard()) {
-        Some(threshold) => Err(format!(
-            "grace period must be specified for the soft eviction threshold {}",
-            threshold.signal.name()
-        )),
+        Some(threshold) => Err(KubeletError::NoGracePeriod(threshold.signal.name())),
         None => Ok(soft),
     }
 }
@@ -201,7 +211,7 @@ mod tests {
         let parsed = soft("memory.available<1Gi", "memory.available=1m30s").expect("valid threshold");
         assert_eq!((parsed[0].grace_period, parsed[0].is_hard()), (Duration::from_secs(90), false));
         let error = soft("memory.available<1Gi", "").expect_err("grace period is missing");
-        assert_eq!(error, "grace period must be specified for the soft eviction threshold memory.available");
+        assert!(matches!(error, KubeletError::NoGracePeriod("memory.available")), "{error}");
         for invalid in ["memory.available=", "memory.available=90", "memory.available=0s", "cpu=1s", "x"] {
             assert!(soft("memory.available<1Gi", invalid).is_err(), "{invalid}");
         }

@@ -8,6 +8,7 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 
 use crate::config::KubeletConfig;
+use crate::error::KubeletError;
 use crate::eviction::thresholds::{Signal, Threshold};
 use crate::pod::downward_api::NodeInfo;
 use crate::pod::resources::{milli_value, value};
@@ -22,10 +23,11 @@ pub(crate) struct Reserved {
 
 impl Reserved {
     /// Parses a comma-separated list such as `cpu=100m,memory=200Mi,ephemeral-storage=1Gi`.
-    pub(crate) fn parse(text: &str) -> Result<Reserved, String> {
+    pub(crate) fn parse(text: &str) -> Result<Reserved, KubeletError> {
         let mut reserved = Reserved::default();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let invalid = || format!("invalid resource reservation {part:?}");
+            let invalid =
+                || KubeletError::Configuration { what: "resource reservation", value: part.to_owned() };
             let (name, amount) = part.split_once('=').ok_or_else(invalid)?;
             let (field, amount) = match name {
                 "cpu" => (&mut reserved.cpu_milli, milli_value(amount)),
@@ -48,7 +50,7 @@ impl Reserved {
 }
 
 /// Returns the sum of `kube_reserved` and `system_reserved`, excluding hard eviction thresholds.
-pub(crate) fn reserved(config: &KubeletConfig) -> Result<Reserved, String> {
+pub(crate) fn reserved(config: &KubeletConfig) -> Result<Reserved, KubeletError> {
     Ok(Reserved::parse(&config.kube_reserved)?.and(Reserved::parse(&config.system_reserved)?))
 }
 

@@ -217,14 +217,14 @@ fn has_route(existing: &[Route], destination: Subnet, gateway: Ipv4Addr) -> bool
         .any(|route| route.ours && route.destination == destination && route.gateway == Some(gateway))
 }
 
-async fn configure(node: &NodeContext, network: &BridgeNetwork) -> Result<(), String> {
-    sysctl::set(None, "net.ipv4.ip_forward", "1").map_err(|error| format!("{error}"))?;
+async fn configure(node: &NodeContext, network: &BridgeNetwork) -> Result<(), Failure> {
+    sysctl::set(None, "net.ipv4.ip_forward", "1")?;
     let dir = node.config.cni_conf_dir();
     let changed = cni::write(&dir, network).map_err(|error| format!("{}: {error}", dir.display()))?;
     if changed {
         tracing::info!(pod_cidr = %network.pod_cidr, "configured pod network");
     }
-    stop_sandboxes_outside(node, network.pod_cidr).await.map_err(|error| error.to_string())
+    Ok(stop_sandboxes_outside(node, network.pod_cidr).await?)
 }
 
 /// Stops the sandboxes whose address is from an earlier pod CIDR of this node, which may now belong to another

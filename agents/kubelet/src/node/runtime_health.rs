@@ -20,11 +20,11 @@ impl RuntimeHealth {
         &mut self,
         result: Result<Readiness, CriError>,
         now: Instant,
-    ) -> Result<Readiness, String> {
+    ) -> Result<Readiness, CriError> {
         match (result, &self.0) {
             (Ok(readiness), _) => Ok(self.0.insert((readiness, now)).0.clone()),
             (Err(_), Some((last, at))) if now < *at + STALE_AFTER => Ok(last.clone()),
-            (Err(error), _) => Err(error.to_string()),
+            (Err(error), _) => Err(error),
         }
     }
 }

@@ -15,7 +15,7 @@ use k8s_cri::v1 as cri;
 use serde_json::{Value, json};
 
 use crate::config::KubeletConfig;
-use crate::cri::Readiness;
+use crate::cri::{CriError, Readiness};
 use crate::eviction::thresholds::Pressure;
 use crate::node::machine::{MachineInfo, NodeResources, Reserved};
 use crate::node::network::LINK_ANNOTATION;
@@ -42,9 +42,9 @@ pub(crate) fn object(
     ] {
         labels.insert(key.to_owned(), value.to_owned());
     }
-    let starting = "container runtime status check may not have completed yet".to_owned();
+    let unchecked = "container runtime status check may not have completed yet".to_owned();
     let starting = NodeObservation {
-        readiness: Err(starting),
+        readiness: Ok(Readiness { runtime: Some(unchecked), network: None }),
         images: Vec::new(),
         pressures: BTreeSet::new(),
         is_shutting_down: false,
@@ -80,7 +80,7 @@ pub(crate) fn object(
 /// The dynamic inputs of the node status.
 pub(crate) struct NodeObservation {
     /// Runtime readiness, or the error if the runtime is down.
-    pub(crate) readiness: Result<Readiness, String>,
+    pub(crate) readiness: Result<Readiness, CriError>,
     pub(crate) images: Vec<cri::Image>,
     /// Active pressure conditions.
     pub(crate) pressures: BTreeSet<Pressure>,

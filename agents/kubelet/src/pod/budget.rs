@@ -1,6 +1,8 @@
 //! Limits on data that is derived from a pod spec. References let a small spec describe data of any size, and
 //! the kubelet builds it outside the pod's cgroup.
 
+use crate::pod::error::ResolveError;
+
 /// The number of bytes that may still be produced for one purpose.
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -16,12 +18,11 @@ impl Budget {
     }
 
     /// Accounts for `bytes`, or fails if they exceed the limit.
-    pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), String> {
+    pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), ResolveError> {
         self.spent = self.spent.saturating_add(bytes);
         if self.spent <= self.limit {
             return Ok(());
         }
-        let Budget { what, limit, .. } = self;
-        Err(format!("{what} would exceed {limit} bytes; use fewer or smaller values and references"))
+        Err(ResolveError::TooLarge { what: self.what, limit: self.limit })
     }
 }

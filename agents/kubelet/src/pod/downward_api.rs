@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use client::k8s_openapi::api::core::v1::{Container, Pod, ResourceFieldSelector};
 
+use crate::pod::error::ResolveError;
 use crate::pod::resources::{milli_value, value};
 
 /// Node properties that affect how pods are configured.
@@ -23,14 +24,14 @@ pub(crate) struct NodeInfo {
 
 /// Resolves a field path such as `metadata.labels['app']`. The pod IPs are passed in because the pod's status
 /// may not contain them yet.
-pub(crate) fn field(pod: &Pod, ips: &[String], node: &NodeInfo, path: &str) -> Result<String, String> {
+pub(crate) fn field(pod: &Pod, ips: &[String], node: &NodeInfo, path: &str) -> Result<String, ResolveError> {
     let meta = &pod.metadata;
     let spec = pod.spec.as_ref();
     if let Some((map, key)) = subscript(path) {
         let map = match map {
             "metadata.labels" => &meta.labels,
             "metadata.annotations" => &meta.annotations,
-            _ => return Err(format!("fieldPath {path:?} does not support subscript")),
+            _ => return Err(ResolveError::Subscript(path.to_owned())),
         };
         return Ok(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default());
     }
@@ -47,7 +48,7 @@ pub(crate) fn field(pod: &Pod, ips: &[String], node: &NodeInfo, path: &str) -> R
         "status.hostIP" | "status.hostIPs" => Ok(node.ip.clone()),
         "status.podIP" => Ok(ips.first().cloned().unwrap_or_default()),
         "status.podIPs" => Ok(ips.join(",")),
-        _ => Err(format!("unsupported fieldPath: {path}")),
+        _ => Err(ResolveError::Unsupported("fieldPath", path.to_owned())),
     }
 }
 
@@ -84,8 +85,8 @@ pub(crate) fn resource(
     container: &Container,
     node: &NodeInfo,
     selector: &ResourceFieldSelector,
-) -> Result<String, String> {
-    let unsupported = || format!("unsupported container resource: {}", selector.resource);
+) -> Result<String, ResolveError> {
+    let unsupported = || ResolveError::Unsupported("container resource", selector.resource.clone());
     let (list, name) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = container.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
@@ -143,7 +144,7 @@ mod tests {
         for (limits, expected) in [(json!({}), "2"), (json!({"cpu": "0"}), "2"), (json!({"cpu": "1"}), "1")] {
             let container = json!({"name": "c", "resources": {"limits": limits}});
             let container: Container = serde_json::from_value(container).expect("valid container");
-            assert_eq!(resource(&container, &node, &selector).as_deref(), Ok(expected));
+            assert_eq!(resource(&container, &node, &selector).expect("a known resource"), expected);
         }
     }
 

@@ -7,7 +7,8 @@ use client::k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secr
 
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
-use crate::pod::object_cache::{config_map_entries, secret_entries};
+use crate::pod::error::ResolveError;
+use crate::pod::object_cache::{FetchError, config_map_entries, secret_entries};
 use crate::pod::spec::all_containers;
 use crate::pod::{env_file, ephemeral};
 
@@ -70,7 +71,7 @@ pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
     given: &EnvSources,
-) -> Result<Vec<(String, String)>, String> {
+) -> Result<Vec<(String, String)>, ResolveError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut result: BTreeMap<String, String> = BTreeMap::new();
     // Overwritten values count too, which bounds the time as well as the memory.
@@ -83,13 +84,13 @@ pub(crate) fn environment(
             match given.config_maps.get(&reference.name).and_then(Option::as_ref) {
                 Some(map) => config_map_entries(map),
                 None if reference.optional == Some(true) => continue,
-                None => return Err(format!("configmap {:?} not found", reference.name)),
+                None => return Err(not_found("configmap", &reference.name)),
             }
         } else if let Some(reference) = &from.secret_ref {
             match given.secrets.get(&reference.name).and_then(Option::as_ref) {
                 Some(secret) => secret_entries(secret),
                 None if reference.optional == Some(true) => continue,
-                None => return Err(format!("secret {:?} not found", reference.name)),
+                None => return Err(not_found("secret", &reference.name)),
             }
         } else {
             continue;
@@ -139,7 +140,7 @@ fn resolve(
     variable: &EnvVar,
     given: &EnvSources,
     parsed: &mut Budget,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, ResolveError> {
     let Some(source) = &variable.value_from else { return Ok(None) };
     if let Some(reference) = &source.field_ref {
         return downward_api::field(pod, given.pod_ips, &given.node, &reference.field_path).map(Some);
@@ -154,21 +155,25 @@ fn resolve(
             Some(name) => all
                 .into_iter()
                 .find(|container| container.name == name)
-                .ok_or_else(|| format!("container {name} not found"))?,
+                .ok_or_else(|| ResolveError::MissingContainer(name.to_owned()))?,
             None => container,
         };
         return downward_api::resource(of, &given.node, selector).map(Some);
     }
+    let no_key = |kind, name: &str, key: &str| ResolveError::MissingKey {
+        key: key.into(),
+        kind,
+        namespace: namespace.into(),
+        name: name.into(),
+    };
     if let Some(reference) = &source.config_map_key_ref {
         let optional = reference.optional == Some(true);
         return match given.config_maps.get(&reference.name).and_then(Option::as_ref) {
             Some(map) => {
                 let value = map.data.as_ref().and_then(|data| data.get(&reference.key)).cloned();
-                found(value, optional, || {
-                    format!("couldn't find key {} in ConfigMap {namespace}/{}", reference.key, reference.name)
-                })
+                found(value, optional, || no_key("ConfigMap", &reference.name, &reference.key))
             }
-            None => found(None, optional, || format!("configmap {:?} not found", reference.name)),
+            None => found(None, optional, || not_found("configmap", &reference.name)),
         };
     }
     if let Some(reference) = &source.secret_key_ref {
@@ -177,11 +182,9 @@ fn resolve(
             Some(secret) => {
                 let value = secret.data.as_ref().and_then(|data| data.get(&reference.key));
                 let value = value.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned());
-                found(value, optional, || {
-                    format!("couldn't find key {} in Secret {namespace}/{}", reference.key, reference.name)
-                })
+                found(value, optional, || no_key("Secret", &reference.name, &reference.key))
             }
-            None => found(None, optional, || format!("secret {:?} not found", reference.name)),
+            None => found(None, optional, || not_found("secret", &reference.name)),
         };
     }
     if let Some(reference) = &source.file_key_ref {
@@ -189,18 +192,23 @@ fn resolve(
         let text = given.files.get(&file).map(String::as_str).unwrap_or_default();
         parsed.spend(text.len())?;
         let value = env_file::value(text, &reference.key)?;
-        return found(value, reference.optional == Some(true), || {
-            format!("environment variable key {:?} not found in file {:?}", reference.key, reference.path)
+        return found(value, reference.optional == Some(true), || ResolveError::MissingFileKey {
+            key: reference.key.clone(),
+            path: reference.path.clone(),
         });
     }
     Ok(None)
 }
 
+fn not_found(kind: &'static str, name: &str) -> ResolveError {
+    FetchError::Missing { kind, name: name.to_owned() }.into()
+}
+
 fn found(
     value: Option<String>,
     optional: bool,
-    missing: impl FnOnce() -> String,
-) -> Result<Option<String>, String> {
+    missing: impl FnOnce() -> ResolveError,
+) -> Result<Option<String>, ResolveError> {
     match value {
         Some(value) => Ok(Some(value)),
         None if optional => Ok(None),
@@ -213,7 +221,7 @@ pub(crate) fn expand<'a>(
     text: &str,
     mut known: impl FnMut(&str) -> Option<&'a str>,
     budget: &mut Budget,
-) -> Result<String, String> {
+) -> Result<String, ResolveError> {
     let mut result = String::new();
     let mut push = |part: &str| budget.spend(part.len()).map(|()| result.push_str(part));
     // Searching again for each unclosed reference would take quadratic time.
@@ -244,14 +252,14 @@ pub(crate) fn expand_all(
     arguments: Option<&[String]>,
     variables: &Variables,
     budget: &mut Budget,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ResolveError> {
     let arguments = arguments.unwrap_or_default().iter();
     arguments.map(|text| expand(text, |name| variables.get(name).copied(), budget)).collect()
 }
 
 /// Expands a mount's `subPathExpr`. A missing or empty variable is an error, because the path could otherwise
 /// resolve to the whole volume, which may be shared.
-pub(crate) fn expand_path(text: &str, variables: &Variables) -> Result<String, String> {
+pub(crate) fn expand_path(text: &str, variables: &Variables) -> Result<String, ResolveError> {
     let mut missing = BTreeSet::new();
     let known = |name: &str| {
         let value = variables.get(name).copied().filter(|value| !value.is_empty());
@@ -264,8 +272,7 @@ pub(crate) fn expand_path(text: &str, variables: &Variables) -> Result<String, S
     if missing.is_empty() {
         return Ok(path);
     }
-    let missing: Vec<String> = missing.into_iter().collect();
-    Err(format!("missing value for {}", missing.join(", ")))
+    Err(ResolveError::MissingVariables(missing.into_iter().collect()))
 }
 
 /// Returns whether a name is valid. As upstream, any printable ASCII character except `=` is allowed.
@@ -278,7 +285,7 @@ fn is_variable_name(name: &str) -> bool {
 fn service_variables(
     pod: &Pod,
     services: &[std::sync::Arc<Service>],
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, ResolveError> {
     let mut budget = Budget::new("the Service variables (see enableServiceLinks)", exec_bytes_max(pod));
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
@@ -408,7 +415,8 @@ mod tests {
     fn sub_path_expression_requires_all_variables() {
         let environment =
             [("A", "a"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let expand = |text: &str| expand_path(text, &variables(&environment));
+        let expand =
+            |text: &str| expand_path(text, &variables(&environment)).map_err(|error| error.to_string());
         assert_eq!(expand("logs/$(A)/$$(B)"), Ok("logs/a/$(B)".to_owned()));
         assert_eq!(expand("$(EMPTY)"), Err("missing value for EMPTY".to_owned()));
         assert_eq!(expand("$(C)/$(A)/$(B)"), Err("missing value for B, C".to_owned()));
@@ -425,7 +433,7 @@ mod tests {
         let pod: Pod = serde_json::from_value(pod).expect("valid pod");
         let container = &pod.spec.as_ref().expect("valid pod spec").containers[0];
         assert_eq!(
-            environment(&pod, container, &EnvSources::default()),
+            environment(&pod, container, &EnvSources::default()).map_err(|error| error.to_string()),
             Err("secret \"s\" not found".to_owned())
         );
     }
@@ -445,7 +453,10 @@ mod tests {
         for (field, list) in [("env", doubling), ("env", vec![by_key; 9]), ("envFrom", vec![whole; 9])] {
             let container =
                 serde_json::from_value(json!({ "name": "c", field: list })).expect("valid container");
-            let error = environment(&Pod::default(), &container, &given).err().unwrap_or_default();
+            let error = environment(&Pod::default(), &container, &given)
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
             assert!(error.starts_with("the environment would exceed 8388608 bytes"), "{field}: {error}");
         }
     }
@@ -458,7 +469,7 @@ mod tests {
             let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
             expand_all(Some(&arguments), &variables, &mut Budget::new("the command", 4000))
         };
-        assert_eq!(expand(&["$(A)", "$(B)$($$$("]), Ok(vec![value.clone(), "$(B)$($$(".to_owned()]));
+        assert_eq!(expand(&["$(A)", "$(B)$($$$("]).expect("within the budget"), [&value, "$(B)$($$("]);
         assert!(expand(&["$(A)", "$(A)"]).is_err());
         assert!(expand_path("$(A)/$(A)", &variables).is_err());
     }
@@ -469,7 +480,7 @@ mod tests {
             let pod = json!({ "metadata": {}, "spec": { "containers": vec![container; count] } });
             let pod: Pod = serde_json::from_value(pod).expect("valid pod");
             let container = &pod.spec.as_ref().expect("valid pod spec").containers[0];
-            environment(&pod, container, given).err().unwrap_or_default()
+            environment(&pod, container, given).err().map(|error| error.to_string()).unwrap_or_default()
         };
         let mut doubling = vec![json!({ "name": "A", "value": "x" })];
         doubling.extend(vec![json!({ "name": "A", "value": "$(A)$(A)" }); 20]);

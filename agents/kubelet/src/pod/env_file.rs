@@ -10,6 +10,8 @@ use std::path::Path;
 use client::k8s_openapi::api::core::v1::{Container, FileKeySelector};
 use nix::fcntl::OFlag;
 
+use crate::pod::error::ResolveError;
+
 /// Maximum size of an env file.
 const BYTES_MAX: u64 = 64 * 1024;
 
@@ -21,9 +23,8 @@ pub(crate) fn references(container: &Container) -> impl Iterator<Item = &FileKey
 
 /// Reads a file from a volume; a missing file reads as empty. Containers can write to the volume, so the path
 /// is checked after opening, which rejects escaping symlinks without a race.
-pub(crate) fn read(volume: &Path, path: &str) -> Result<String, String> {
-    let failed =
-        |error: std::io::Error| format!("failed to open environment variable file {path:?}: {error}");
+pub(crate) fn read(volume: &Path, path: &str) -> Result<String, ResolveError> {
+    let failed = |source| ResolveError::OpenFile { path: path.to_owned(), source };
     let root = volume.canonicalize().map_err(failed)?;
     // Without O_NONBLOCK, opening a FIFO would block until it has a writer.
     let flags = OFlag::O_NONBLOCK.bits();
@@ -33,24 +34,23 @@ pub(crate) fn read(volume: &Path, path: &str) -> Result<String, String> {
     };
     let opened = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(failed)?;
     if !opened.starts_with(&root) || !file.metadata().map_err(failed)?.is_file() {
-        return Err(format!("environment variable file {path:?} is not a regular file inside its volume"));
+        return Err(ResolveError::NotAFile(path.to_owned()));
     }
     let mut text = String::new();
     file.take(BYTES_MAX + 1).read_to_string(&mut text).map_err(failed)?;
     if text.len() as u64 > BYTES_MAX {
-        return Err(format!("environment variable file {path:?} is larger than {BYTES_MAX} bytes"));
+        return Err(ResolveError::FileTooLarge(path.to_owned(), BYTES_MAX));
     }
     Ok(text)
 }
 
 /// Looks up `key` in `KEY=value` lines. Blank lines and `#` comments are ignored, and a trailing backslash
 /// continues a line. As upstream, an empty value counts as unset.
-pub(crate) fn value(text: &str, key: &str) -> Result<Option<String>, String> {
+pub(crate) fn value(text: &str, key: &str) -> Result<Option<String>, ResolveError> {
     let mut pending: Option<String> = None;
     for (index, line) in text.lines().enumerate() {
         let line = line.trim();
-        let invalid =
-            || format!("couldn't parse env file: invalid environment variable format at line {}", index + 1);
+        let invalid = || ResolveError::FileSyntax(index + 1);
         if line.is_empty() || line.starts_with('#') {
             if pending.is_some() {
                 return Err(invalid());
@@ -78,7 +78,7 @@ pub(crate) fn value(text: &str, key: &str) -> Result<Option<String>, String> {
         }
     }
     match pending {
-        Some(_) => Err("couldn't parse env file: unfinished line continuation".to_owned()),
+        Some(_) => Err(ResolveError::FileUnfinished),
         None => Ok(None),
     }
 }
@@ -114,10 +114,10 @@ mod tests {
         fs::write(volume.join("file"), "A=2")?;
         std::os::unix::fs::symlink("../secret", volume.join("out"))?;
         std::os::unix::fs::symlink("file", volume.join("in"))?;
-        assert_eq!(read(&volume, "in"), Ok("A=2".to_owned()));
+        assert_eq!(read(&volume, "in").expect("a file"), "A=2");
         assert!(read(&volume, "out").is_err() && read(&volume, "../secret").is_err());
         assert!(read(&volume, ".").is_err());
-        assert_eq!(read(&volume, "none"), Ok(String::new()));
+        assert_eq!(read(&volume, "none").expect("an absent file"), "");
         Ok(())
     }
 }

@@ -722,8 +722,7 @@ impl Worker {
         }
         let limit = if is_static(pod) { STATIC_POD_POLICY_WAIT } else { POLICY_WAIT };
         let enforced = enforcer.enforced(pod, observed.containers.is_empty() && !is_static(pod));
-        let result =
-            tokio::time::timeout(limit, enforced).await.unwrap_or_else(|_| Err("timed out".to_owned()));
+        let result = tokio::time::timeout(limit, enforced).await.unwrap_or_else(|_| Err("timed out".into()));
         if let Err(error) = result {
             let message = format!("NetworkPolicies are not enforced yet: {error}");
             self.node.events.warning(
@@ -893,7 +892,8 @@ impl Worker {
         let Some(resize) = &mut self.sync_state.resize else { return };
         let object_ref = PodIdentity::of(pod).reference(None);
         let generation = resize.generation;
-        match self.shared.runtime.resize_pod(pod, resize, containers).await {
+        match self.shared.runtime.resize_pod(pod, resize, containers).await.map_err(|error| error.to_string())
+        {
             Ok(()) => {
                 let message = resize::message("completed", pod, generation, None);
                 self.node.events.normal(object_ref, "ResizeCompleted", message);

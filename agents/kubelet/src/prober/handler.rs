@@ -40,7 +40,8 @@ impl Action {
                 declared.map(|one| (one.name.as_str(), one.value.as_deref().unwrap_or_default())).collect();
             let literal_bytes: usize = exec.command.iter().flatten().map(String::len).sum();
             let mut budget = Budget::new("the probe's command", literal_bytes + EXPANSION_BYTES_MAX);
-            Ok(Action::Exec { command: expand_all(exec.command.as_deref(), &variables, &mut budget)? })
+            let command = expand_all(exec.command.as_deref(), &variables, &mut budget);
+            Ok(Action::Exec { command: command.map_err(|error| error.to_string())? })
         } else if let Some(get) = &probe.http_get {
             http(get, container, ip, "kube-probe/1.36")
         } else if let Some(tcp) = &probe.tcp_socket {

@@ -13,6 +13,7 @@ use k8s_cri::v1 as cri;
 use crate::config::KubeletConfig;
 use crate::pod::budget::Budget;
 use crate::pod::env::{self, PATH_BYTES_MAX, expand_all};
+use crate::pod::error::ResolveError;
 use crate::pod::identity::{self, PodIdentity};
 use crate::pod::spec::all_containers;
 use crate::qos;
@@ -109,7 +110,7 @@ pub(crate) fn container(
     pod: &Pod,
     spec: &Spec,
     inputs: ContainerInputs,
-) -> Result<cri::ContainerConfig, String> {
+) -> Result<cri::ContainerConfig, ResolveError> {
     let empty = PodSpec::default();
     let pod_spec = pod.spec.as_ref().unwrap_or(&empty);
     let identity = PodIdentity::of(pod);

@@ -21,6 +21,7 @@ use crate::images::pull::ImagePuller;
 use crate::mounts::make_shared;
 use crate::pod::budget::Budget;
 use crate::pod::env::{self, EnvSources};
+use crate::pod::error::ResolveError;
 use crate::pod::identity::{self, PodIdentity, container_ref};
 use crate::pod::object_cache::FetchError;
 use crate::pod::spec::find_container;
@@ -31,11 +32,13 @@ use crate::qos::{CgroupLimits, container_resources, pod_limits};
 use crate::resize::{Resize, check_memory_decrease};
 use crate::runtime::cri_config::{self, ContainerInputs};
 use crate::runtime::dns::{Resolver, fit_limits, hosts_file};
+use crate::runtime::error::{ConfigError, ResizeError, SandboxError};
 use crate::runtime::observed::{Container, Observed};
 use crate::runtime::start_limiter::StartLimiter;
 use crate::volumes::csi::mounter::CsiVolumes;
+use crate::volumes::error::VolumeError;
 use crate::volumes::image::mount_image;
-use crate::volumes::manager::{VolumeContext, VolumeError, VolumeLocation, VolumeManager};
+use crate::volumes::manager::{VolumeContext, VolumeLocation, VolumeManager};
 use crate::volumes::sub_path::{SubPathMounts, check_sub_path};
 use crate::{cgroups, stats};
 
@@ -66,14 +69,14 @@ impl RuntimeManager {
     }
 
     /// Reads the node's resolver configuration, which DHCP may have changed since the last sandbox.
-    fn resolver(&self) -> Result<Resolver, String> {
+    fn resolver(&self) -> Result<Resolver, SandboxError> {
         let read = |path: &Path| fs::read_to_string(path).map(|text| Resolver::parse(&text));
         let Some(path) = &self.node.config.resolv_conf else {
             let [own, upstream] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"]
                 .map(|path| read(path.as_ref()).unwrap_or_default());
             return Ok(own.or_upstream(upstream));
         };
-        read(path).map_err(|error| format!("failed to read --resolv-conf {}: {error}", path.display()))
+        read(path).map_err(|source| SandboxError::Resolver { path: path.clone(), source })
     }
 
     /// Returns the configuration of an existing sandbox, for requests that do not use its DNS settings.
@@ -90,14 +93,14 @@ impl RuntimeManager {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.node.events.normal(identity.reference(None), "SandboxChanged", message);
         }
-        let failed = |error: String| {
+        let failed = |error: SandboxError| {
             let message = format!("Failed to create pod sandbox: {error}");
             self.node.events.warning(identity.reference(None), "FailedCreatePodSandBox", message);
         };
         let spec = pod.spec.as_ref();
         if spec.and_then(|spec| spec.host_users) == Some(false) {
             // Running without the requested user namespace would make the pod's root the host's root.
-            failed("RuntimeClass handler \"\" does not support user namespaces".to_owned());
+            failed(SandboxError::UserNamespace);
             return Err(());
         }
         let unmounted = |error: VolumeError| {
@@ -110,17 +113,10 @@ impl RuntimeManager {
         // Always create the pod directory: teardown uses it to find this node's logs in a shared log
         // directory.
         let own = fs::create_dir_all(self.node.config.pod_dir(&identity.uid));
-        if let Err(error) = own.and_then(|()| fs::create_dir_all(identity.log_dir(&self.node.config))) {
-            failed(error.to_string());
-            return Err(());
-        }
-        if let Err(error) = cgroups::create_pod(&self.node.config, pod) {
-            failed(format!(
-                "failed to ensure that the pod: {} cgroups exist and are correctly applied: {error}",
-                identity.uid
-            ));
-            return Err(());
-        }
+        let made = own.and_then(|()| fs::create_dir_all(identity.log_dir(&self.node.config)));
+        made.map_err(|error| failed(SandboxError::Io(error)))?;
+        cgroups::create_pod(&self.node.config, pod)
+            .map_err(|source| failed(SandboxError::Cgroups { uid: identity.uid.clone(), source }))?;
         let mut sandbox =
             cri_config::sandbox(&self.node.config, pod, attempt, &self.resolver().map_err(&failed)?);
         for message in sandbox.dns_config.iter_mut().flat_map(fit_limits) {
@@ -129,16 +125,12 @@ impl RuntimeManager {
         let handler = self.runtime_handler(pod).await.map_err(&failed)?;
         let _slot = self.limiter.acquire().await;
         drop(next);
-        self.node
-            .cri
-            .run_sandbox(sandbox, handler)
-            .await
-            .map(|_| ())
-            .map_err(|error| failed(error.to_string()))
+        let created = self.node.cri.run_sandbox(sandbox, handler).await;
+        created.map(drop).map_err(|error| failed(SandboxError::Runtime(error)))
     }
 
     /// Returns the handler of the pod's RuntimeClass, or an empty string for the default handler.
-    async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
+    async fn runtime_handler(&self, pod: &Pod) -> Result<String, SandboxError> {
         let name = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()).unwrap_or_default();
         if name.is_empty() {
             return Ok(String::new());
@@ -146,7 +138,7 @@ impl RuntimeManager {
         let classes: Api<RuntimeClass> = Api::all(self.node.client.clone());
         match classes.get(name).await {
             Ok(class) => Ok(class.handler),
-            Err(error) => Err(format!("failed to get RuntimeClass {name:?}: {error}")),
+            Err(error) => Err(SandboxError::RuntimeClass { name: name.to_owned(), source: Box::new(error) }),
         }
     }
 
@@ -205,8 +197,8 @@ impl RuntimeManager {
         let target = target(pod, observed, name);
         let configured = self.container_config(pod, spec, &ips, attempt, image, target).await;
         let (container_config, sub_paths) = configured.map_err(|error| {
-            error_event(&error);
-            StartFailure::Blocked(waiting("CreateContainerConfigError", error))
+            error_event(&error.to_string());
+            StartFailure::Blocked(waiting("CreateContainerConfigError", error.to_string()))
         })?;
         let slot = self.limiter.acquire().await;
         let created = self.node.cri.create_container(sandbox, container_config, sandbox_config).await;
@@ -276,26 +268,24 @@ impl RuntimeManager {
         pod: &Pod,
         resize: &mut Resize,
         containers: &[(String, String)],
-    ) -> Result<(), String> {
+    ) -> Result<(), ResizeError> {
         let (Some(spec), Some(before)) = (&pod.spec, &resize.actuated.spec) else { return Ok(()) };
-        let unread = |_| format!("unable to read memory usage for pod {:?}", PodIdentity::of(pod).log_name());
+        let unread = |source| ResizeError::Usage { pod: PodIdentity::of(pod).log_name(), source };
         let used = stats::memory_bytes(&self.node.cri, &PodIdentity::of(pod).uid).await.map_err(unread)?;
         if let Some(problem) = check_memory_decrease(before, spec, containers, &used) {
-            return Err(problem);
+            return Err(ResizeError::BelowUsage(problem));
         }
         let (old, new) = (pod_limits(before), pod_limits(spec));
-        let apply = |limits: &CgroupLimits| {
-            cgroups::update_pod(&self.node.config, pod, spec, limits).map_err(|error| error.to_string())
-        };
+        let apply = |limits: &CgroupLimits| cgroups::update_pod(&self.node.config, pod, spec, limits);
         // A container's limit may not exceed the pod's, so grow the pod first and shrink it last.
         apply(&old.max(new))?;
         for (name, id) in containers {
             let Some(container) = find_container(pod, name) else { continue };
             let resources = container_resources(spec, &container, self.node.info.machine_memory_bytes);
-            self.node.cri.update_container(id, resources).await.map_err(|error| error.to_string())?;
+            self.node.cri.update_container(id, resources).await?;
             resize.actuate(&container);
         }
-        apply(&new)
+        Ok(apply(&new)?)
     }
 
     /// Returns the pod IPs, or the node IP for a host network pod.
@@ -371,7 +361,7 @@ impl RuntimeManager {
         attempt: u32,
         image: &cri::Image,
         target: Option<String>,
-    ) -> Result<(cri::ContainerConfig, SubPathMounts), String> {
+    ) -> Result<(cri::ContainerConfig, SubPathMounts), ConfigError> {
         check_not_root(pod, spec, image)?;
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let (config_maps, secrets) = env::references(spec);
@@ -379,7 +369,7 @@ impl RuntimeManager {
         if !identity::is_static(pod)
             && tokio::time::timeout(SERVICES_WAIT, self.node.services.wait_for_version(1)).await.is_err()
         {
-            return Err("services have not yet been read at least once, cannot construct envvars".to_owned());
+            return Err(ConfigError::ServicesUnknown);
         }
         let services = self.node.services.list();
         let mut given = EnvSources {
@@ -396,12 +386,12 @@ impl RuntimeManager {
             let found = exists(self.node.objects.secret(namespace, &name, true).await)?;
             given.secrets.insert(name, found);
         }
-        let locations = self.volumes.locations(pod).await.map_err(|error| error.to_string())?;
+        let locations = self.volumes.locations(pod).await?;
         let mut budget = Budget::new("the environment variable files", env::EXEC_BYTES_MAX);
         for wanted in env_file::references(spec) {
-            let location = locations.get(&wanted.volume_name).ok_or_else(|| {
-                format!("cannot find the volume {:?} referenced by FileKeyRef", wanted.volume_name)
-            })?;
+            let location = locations
+                .get(&wanted.volume_name)
+                .ok_or_else(|| ConfigError::MissingFileVolume(wanted.volume_name.clone()))?;
             let file = (wanted.volume_name.clone(), wanted.path.clone());
             if let Entry::Vacant(entry) = given.files.entry(file) {
                 budget.spend(entry.insert(env_file::read(&location.path, &wanted.path)?).len())?;
@@ -433,26 +423,18 @@ impl RuntimeManager {
         attempt: u32,
         environment: &[(String, String)],
         locations: &BTreeMap<String, VolumeLocation>,
-    ) -> Result<(Vec<cri::Mount>, SubPathMounts), String> {
+    ) -> Result<(Vec<cri::Mount>, SubPathMounts), ConfigError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let variables = env::variables(environment);
         let (mut mounts, mut sub_paths) = (Vec::new(), SubPathMounts::default());
         for (index, wanted) in spec.volume_mounts.iter().flatten().enumerate() {
-            let location = locations.get(&wanted.name).ok_or_else(|| {
-                format!("cannot find volume {:?} to mount into container {:?}", wanted.name, spec.name)
-            })?;
+            let location =
+                locations.get(&wanted.name).ok_or_else(|| missing_volume(&wanted.name, "mount", spec))?;
             if location.is_device {
-                return Err(format!(
-                    "volume {} has volumeMode Block, but is specified in volumeMounts",
-                    wanted.name
-                ));
+                return Err(ConfigError::MountedDevice(wanted.name.clone()));
             }
             if wanted.recursive_read_only.as_deref() == Some("Enabled") {
-                return Err(format!(
-                    "failed to resolve recursive read-only mode: volume {:?} requested recursive read-only \
-                     mode, but it is not supported by the runtime",
-                    wanted.name
-                ));
+                return Err(ConfigError::RecursiveReadOnly(wanted.name.clone()));
             }
             let sub_path = match (&wanted.sub_path_expr, &wanted.sub_path) {
                 (Some(expression), _) if !expression.is_empty() => {
@@ -473,9 +455,7 @@ impl RuntimeManager {
                         let (volume, container) = (&wanted.name, &spec.name);
                         // Only log the details: they would let a pod probe the host filesystem with symlinks.
                         tracing::warn!(%error, uid, container, volume, path, "failed to mount subPath");
-                        format!(
-                            "failed to prepare subPath for volumeMount {volume:?} of container {container:?}"
-                        )
+                        ConfigError::BindSubPath { volume: volume.clone(), container: container.clone() }
                     })?;
                     bound
                 }
@@ -489,7 +469,7 @@ impl RuntimeManager {
             let root = &self.node.config.root_dir;
             if propagation != cri::MountPropagation::PropagationPrivate && host_path.starts_with(root) {
                 make_shared(root)
-                    .map_err(|error| format!("failed to make {} a shared mount: {error}", root.display()))?;
+                    .map_err(|source| ConfigError::Propagation { path: root.clone(), source })?;
             }
             mounts.push(cri::Mount {
                 container_path: wanted.mount_path.clone(),
@@ -500,9 +480,8 @@ impl RuntimeManager {
             });
         }
         let dir = self.node.config.pod_dir(uid);
-        let failed = |error: std::io::Error| format!("failed to prepare files of the container: {error}");
         let message_file = identity::message_file(&dir, &spec.name, attempt);
-        fs::create_dir_all(message_file.parent().unwrap_or(&dir)).map_err(failed)?;
+        fs::create_dir_all(message_file.parent().unwrap_or(&dir))?;
         let taken = |path: &str| mounts.iter().any(|mount| mount.container_path == path);
         let mut extra = Vec::new();
         if !taken("/etc/hosts") {
@@ -514,17 +493,16 @@ impl RuntimeManager {
             // They can also write to it, so it is read only if it has the expected size.
             let has_size = fs::metadata(&path).is_ok_and(|existing| existing.len() == hosts.len() as u64);
             if !(has_size && fs::read_to_string(&path).is_ok_and(|existing| existing == hosts)) {
-                fs::write(&path, hosts).map_err(failed)?;
+                fs::write(&path, hosts)?;
             }
             extra.push(bind("/etc/hosts", &path));
         }
         let message_path = cri_config::message_path(spec);
         if !message_path.is_empty() && !taken(message_path) {
             let path = message_file;
-            fs::write(&path, b"").map_err(failed)?;
+            fs::write(&path, b"")?;
             // The file must be writable by whichever user the container runs as.
-            fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))
-                .map_err(failed)?;
+            fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o666))?;
             extra.push(bind(message_path, &path));
         }
         mounts.extend(extra);
@@ -536,22 +514,25 @@ fn not_in_pod() -> StartFailure {
     StartFailure::Blocked(waiting("CreateContainerError", "container not found in pod"))
 }
 
+fn missing_volume(volume: &str, verb: &'static str, container: &Spec) -> ConfigError {
+    ConfigError::MissingVolume { volume: volume.to_owned(), verb, container: container.name.clone() }
+}
+
 /// Builds a container's raw block devices.
-fn devices(spec: &Spec, locations: &BTreeMap<String, VolumeLocation>) -> Result<Vec<cri::Device>, String> {
+fn devices(
+    spec: &Spec,
+    locations: &BTreeMap<String, VolumeLocation>,
+) -> Result<Vec<cri::Device>, ConfigError> {
     let wanted = spec.volume_devices.iter().flatten().map(|wanted| {
-        let location = locations.get(&wanted.name).ok_or_else(|| {
-            format!("cannot find volume {:?} to pass into container {:?}", wanted.name, spec.name)
-        })?;
+        let location =
+            locations.get(&wanted.name).ok_or_else(|| missing_volume(&wanted.name, "pass", spec))?;
         if !location.is_device {
-            return Err(format!(
-                "volume {} has volumeMode Filesystem, but is specified in volumeDevices",
-                wanted.name
-            ));
+            return Err(ConfigError::NotADevice(wanted.name.clone()));
         }
         Ok(cri::Device {
             container_path: wanted.device_path.clone(),
             // Symlinks such as those in /dev/disk do not resolve inside the container.
-            host_path: text(&location.path.canonicalize().map_err(|error| error.to_string())?),
+            host_path: text(&location.path.canonicalize()?),
             permissions: if location.read_only { "mr" } else { "mrw" }.to_owned(),
         })
     });
@@ -574,15 +555,15 @@ fn target(pod: &Pod, observed: &Observed, name: &str) -> Option<String> {
 }
 
 /// Maps a missing object to `None`, leaving API failures as errors.
-fn exists<K>(found: Result<Arc<K>, FetchError>) -> Result<Option<Arc<K>>, String> {
+fn exists<K>(found: Result<Arc<K>, FetchError>) -> Result<Option<Arc<K>>, ResolveError> {
     match found {
         Ok(object) => Ok(Some(object)),
         Err(FetchError::Missing { .. }) => Ok(None),
-        Err(error @ FetchError::Api { .. }) => Err(error.to_string()),
+        Err(error @ FetchError::Api { .. }) => Err(error.into()),
     }
 }
 
-fn check_not_root(pod: &Pod, spec: &Spec, image: &cri::Image) -> Result<(), String> {
+fn check_not_root(pod: &Pod, spec: &Spec, image: &cri::Image) -> Result<(), ConfigError> {
     let pod_level = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let own = spec.security_context.as_ref();
     let non_root = own.and_then(|own| own.run_as_non_root).or(pod_level.and_then(|pod| pod.run_as_non_root));
@@ -600,5 +581,5 @@ fn check_not_root(pod: &Pod, spec: &Spec, image: &cri::Image) -> Result<(), Stri
         ),
         (None, _) => "container has runAsNonRoot and image will run as root".to_owned(),
     };
-    Err(format!("{why} (pod: {:?}, container: {})", PodIdentity::of(pod).log_name(), spec.name))
+    Err(ConfigError::MayRunAsRoot { why, pod: PodIdentity::of(pod).log_name(), container: spec.name.clone() })
 }

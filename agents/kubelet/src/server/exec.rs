@@ -20,7 +20,7 @@ use crate::config::Containerd;
 use crate::cri::Cri;
 use crate::server::attach::{StreamOptions, bridge};
 use crate::server::channels::{self, Received, Receiver, STDERR, STDOUT, Sender, Upgrading};
-use crate::server::exec_process::{Command, Process, ProcessHandle};
+use crate::server::exec_process::{Command, ExecError, Process, ProcessHandle};
 use crate::server::query::Query;
 use crate::server::response::{Body, HttpError};
 use crate::server::state::{Server, running};
@@ -119,7 +119,7 @@ async fn stream_io(mut process: Process, sender: Sender, receiver: Receiver) {
         Some(exit) => {
             let status = match exit {
                 Ok(code) => channels::exit_status(code),
-                Err(error) => channels::failure_status(&error),
+                Err(error) => channels::failure_status(&error.to_string()),
             };
             // Flush the queued output before sending the status.
             drop(chunks);
@@ -134,10 +134,10 @@ async fn stream_io(mut process: Process, sender: Sender, receiver: Receiver) {
 
 /// Returns the exit code once the outputs have been drained. Cancels `exited` when the command exits.
 async fn finish_when_done<T>(
-    exit: impl Future<Output = Result<u32, String>>,
+    exit: impl Future<Output = Result<u32, ExecError>>,
     outputs: impl Future<Output = T>,
     exited: &CancellationToken,
-) -> Result<u32, String> {
+) -> Result<u32, ExecError> {
     let exit = async {
         let code = exit.await;
         exited.cancel();

@@ -17,10 +17,9 @@ use nix::unistd::mkfifo;
 use prost_types::Any;
 use serde_json::{Value, json};
 use tokio::net::unix::pipe;
-use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::cri::{Cri, namespaced};
+use crate::cri::{Cri, CriError, namespaced};
 
 const PROCESS_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Process";
 const SIGKILL: u32 = 9;
@@ -34,6 +33,23 @@ pub(crate) struct Command {
     pub(crate) stdin: bool,
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
+}
+
+/// Why a command could not be started or awaited. The messages match containerd's.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ExecError {
+    #[error("failed to get container {id}: {}", .source.message)]
+    Container { id: String, source: CriError },
+    #[error("container {0} has no valid OCI process spec")]
+    Spec(String),
+    #[error("failed to create FIFOs: {0}")]
+    Fifos(#[source] std::io::Error),
+    #[error("failed to exec in container: {}", .0.message)]
+    Create(#[source] CriError),
+    #[error("failed to exec in container: failed to start exec {id:?}: {}", .source.message)]
+    Start { id: String, source: CriError },
+    #[error("{}", .0.message)]
+    Wait(#[source] CriError),
 }
 
 /// A running command with its streams.
@@ -60,12 +76,11 @@ impl Process {
         dir: &Path,
         container_id: &str,
         command: &Command,
-    ) -> Result<Process, String> {
+    ) -> Result<Process, ExecError> {
         let spec = process_spec(cri, container_id, command).await?;
         let exec_id = fresh_id();
         let dir = dir.join(&exec_id);
-        let streams =
-            Streams::make(&dir, command).map_err(|error| format!("failed to create FIFOs: {error}"))?;
+        let streams = Streams::make(&dir, command).map_err(ExecError::Fifos)?;
         let mut handle = ProcessHandle {
             tasks: TasksClient::new(cri.channel()),
             container_id: container_id.to_owned(),
@@ -89,8 +104,7 @@ impl Process {
 }
 
 impl ProcessHandle {
-    async fn start(&mut self, command: &Command, paths: &Paths, spec: Any) -> Result<(), String> {
-        let failed = |status: Status| format!("failed to exec in container: {}", status.message());
+    async fn start(&mut self, command: &Command, paths: &Paths, spec: Any) -> Result<(), ExecError> {
         let exec = ExecProcessRequest {
             container_id: self.container_id.clone(),
             stdin: paths.stdin.clone(),
@@ -100,25 +114,18 @@ impl ProcessHandle {
             spec: Some(spec),
             exec_id: self.exec_id.clone(),
         };
-        self.tasks.exec(namespaced(exec)).await.map_err(failed)?;
+        self.tasks.exec(namespaced(exec)).await.map_err(|status| ExecError::Create(status.into()))?;
         let start = StartRequest { container_id: self.container_id.clone(), exec_id: self.exec_id.clone() };
-        self.tasks.start(namespaced(start)).await.map_err(|status| {
-            format!(
-                "failed to exec in container: failed to start exec {:?}: {}",
-                self.exec_id,
-                status.message()
-            )
-        })?;
+        let started = self.tasks.start(namespaced(start)).await;
+        started.map_err(|status| ExecError::Start { id: self.exec_id.clone(), source: status.into() })?;
         Ok(())
     }
 
     /// Waits for the command to exit and returns its exit code.
-    pub(crate) async fn wait(&self) -> Result<u32, String> {
+    pub(crate) async fn wait(&self) -> Result<u32, ExecError> {
         let wait = WaitRequest { container_id: self.container_id.clone(), exec_id: self.exec_id.clone() };
         let response = self.tasks.clone().wait(namespaced(wait)).await;
-        response
-            .map(|response| response.into_inner().exit_status)
-            .map_err(|status| status.message().to_owned())
+        Ok(response.map_err(|status| ExecError::Wait(status.into()))?.into_inner().exit_status)
     }
 
     /// Closes the shim's write end of stdin. The command sees EOF once the kubelet's end is closed too.
@@ -169,17 +176,18 @@ impl ProcessHandle {
 }
 
 /// Builds the OCI process spec from the container's own, keeping its user, environment and limits.
-async fn process_spec(cri: &Cri, container_id: &str, command: &Command) -> Result<Any, String> {
+async fn process_spec(cri: &Cri, container_id: &str, command: &Command) -> Result<Any, ExecError> {
     let get = GetContainerRequest { id: container_id.to_owned() };
     let response = ContainersClient::new(cri.channel())
         .get(namespaced(get))
         .await
-        .map_err(|status| format!("failed to get container {container_id}: {}", status.message()))?;
+        .map_err(|status| ExecError::Container { id: container_id.to_owned(), source: status.into() })?;
     let spec = response.into_inner().container.and_then(|container| container.spec);
-    let spec = spec.ok_or_else(|| format!("container {container_id} has no OCI spec"))?;
-    let mut spec: Value = serde_json::from_slice(&spec.value).map_err(|error| error.to_string())?;
+    let invalid = || ExecError::Spec(container_id.to_owned());
+    let mut spec: Value =
+        spec.and_then(|spec| serde_json::from_slice(&spec.value).ok()).ok_or_else(invalid)?;
     let mut process = spec["process"].take();
-    let fields = process.as_object_mut().ok_or_else(|| format!("container {container_id} has no process"))?;
+    let fields = process.as_object_mut().ok_or_else(invalid)?;
     fields.remove("commandLine");
     fields.remove("consoleSize");
     fields.insert("args".to_owned(), json!(command.arguments));

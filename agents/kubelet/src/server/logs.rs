@@ -48,9 +48,12 @@ pub(crate) struct LogOptions {
 }
 
 impl LogOptions {
-    fn parse(query: &Query, now: Timestamp) -> Result<LogOptions, String> {
+    fn parse(query: &Query, now: Timestamp) -> Result<LogOptions, HttpError> {
         let since_time = match query.get("sinceTime").filter(|text| !text.is_empty()) {
-            Some(text) => Some(text.parse().map_err(|_| format!("sinceTime: invalid timestamp {text:?}"))?),
+            Some(text) => Some(
+                text.parse()
+                    .map_err(|_| HttpError::bad_request(format!("sinceTime: invalid timestamp {text:?}")))?,
+            ),
             None => None,
         };
         let since_seconds = query.number("sinceSeconds")?.map(|seconds| {
@@ -79,7 +82,7 @@ pub(crate) async fn handle(
     query: &Query,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
-    let options = LogOptions::parse(query, Timestamp::now()).map_err(HttpError::bad_request)?;
+    let options = LogOptions::parse(query, Timestamp::now())?;
     let name = pod.metadata.name.clone().unwrap_or_default();
     let slot = server.stream_slot(pod)?;
     let observed = observed(server, pod).await?;

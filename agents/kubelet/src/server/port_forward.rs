@@ -155,7 +155,9 @@ async fn run_plain(upgrading: Upgrading, ports: Vec<u16>, target: Arc<Target>) {
     let framing = Framing::of(upgrading.protocol());
     let Ok(socket) = upgrading.socket().await else { return };
     let target = &target;
-    let dial = |port| async move { target.dial(port).await.map_err(|error| target.failure(port, &error)) };
+    let dial = |port| async move {
+        target.dial(port).await.map_err(|error| io::Error::other(target.failure(port, &error)))
+    };
     websocket::serve(socket, framing, &ports, dial).await;
 }
 
@@ -413,16 +415,17 @@ async fn upload(mut chunks: mpsc::Receiver<Bytes>, mut to: OwnedWriteHalf) {
 }
 
 impl Target {
-    fn failure(&self, port: u16, error: &str) -> String {
+    fn failure(&self, port: u16, error: &dyn std::fmt::Display) -> String {
         format!("error forwarding port {port} to pod {}, uid : {error}", self.sandbox)
     }
 
     /// Connects to a port on the pod's loopback interface. The error, which kubectl prints, matches
     /// containerd's.
-    async fn dial(&self, port: u16) -> Result<TcpStream, String> {
+    async fn dial(&self, port: u16) -> io::Result<TcpStream> {
         let path = self.namespace.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
-        let failed =
-            |why: String| format!("failed to execute portforward in network namespace {path:?}: {why}");
+        let failed = |why: String| {
+            io::Error::other(format!("failed to execute portforward in network namespace {path:?}: {why}"))
+        };
         let first = match self.connect(Ipv4Addr::LOCALHOST.into(), port).await {
             Ok(stream) => return Ok(stream),
             Err(error) => error,

@@ -1,5 +1,7 @@
 //! Typed access to URL query parameters.
 
+use crate::server::response::HttpError;
+
 /// Decoded query parameters, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Query(Vec<(String, String)>);
@@ -23,10 +25,13 @@ impl Query {
     }
 
     /// Parses an optional numeric parameter.
-    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, String> {
+    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, HttpError> {
         match self.get(name) {
             None | Some("") => Ok(None),
-            Some(text) => text.parse().map(Some).map_err(|_| format!("{name}: invalid number {text:?}")),
+            Some(text) => text
+                .parse()
+                .map(Some)
+                .map_err(|_| HttpError::bad_request(format!("{name}: invalid number {text:?}"))),
         }
     }
 }

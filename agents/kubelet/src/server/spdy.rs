@@ -155,11 +155,11 @@ impl Decoder {
     }
 
     fn headers(&mut self, compressed: &[u8]) -> Result<Vec<(String, String)>, SpdyError> {
-        let block = self.decompress(compressed).map_err(SpdyError::Headers)?;
+        let block = self.decompress(compressed)?;
         parse_block(&block).ok_or_else(|| SpdyError::Headers("truncated block".to_owned()))
     }
 
-    fn decompress(&mut self, compressed: &[u8]) -> Result<Vec<u8>, String> {
+    fn decompress(&mut self, compressed: &[u8]) -> Result<Vec<u8>, SpdyError> {
         let mut block = Vec::with_capacity(1024);
         let start = self.inflate.total_in();
         loop {
@@ -169,13 +169,15 @@ impl Decoder {
                 Ok(_) if block.len() < block.capacity() => return Ok(block),
                 Ok(_) => {}
                 Err(error) if error.needs_dictionary().is_some() => {
-                    self.inflate.set_dictionary(&dictionary()).map_err(|error| error.to_string())?;
+                    self.inflate
+                        .set_dictionary(&dictionary())
+                        .map_err(|error| SpdyError::Headers(error.to_string()))?;
                     continue;
                 }
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(SpdyError::Headers(error.to_string())),
             }
             if block.len() > HEADERS_BYTES_MAX {
-                return Err(format!("more than {HEADERS_BYTES_MAX} bytes"));
+                return Err(SpdyError::Headers(format!("more than {HEADERS_BYTES_MAX} bytes")));
             }
             block.reserve(block.len());
         }

@@ -6,9 +6,11 @@ use std::path::PathBuf;
 use client::k8s_openapi::api::core::v1::{
     HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };
+use client::kube::ResourceExt;
 use client::volume_claims::{LOCAL_PATH, PROVISIONED_BY, is_owned_by_pod};
 
 use crate::volumes::csi::source::Source;
+use crate::volumes::error::ClaimError;
 use crate::volumes::host_path::DIR_MODE;
 
 /// The storage that backs a claim on this node.
@@ -25,25 +27,25 @@ pub(crate) enum Backing {
 }
 
 /// Returns the name of the PersistentVolume that a claim is bound to, if the pod may use it.
-pub(crate) fn bound_to(claim: &PersistentVolumeClaim, pod: &Pod, volume: &Volume) -> Result<String, String> {
+pub(crate) fn bound_to(
+    claim: &PersistentVolumeClaim,
+    pod: &Pod,
+    volume: &Volume,
+) -> Result<String, ClaimError> {
     let meta = &claim.metadata;
     if volume.ephemeral.is_some() && !is_owned_by_pod(claim, pod) {
-        return Err(format!(
-            "PVC {}/{} was not created for pod {} (pod is not owner)",
-            meta.namespace.as_deref().unwrap_or_default(),
-            meta.name.as_deref().unwrap_or_default(),
-            pod.metadata.name.as_deref().unwrap_or_default(),
-        ));
+        let claim = format!("{}/{}", claim.namespace().unwrap_or_default(), claim.name_any());
+        return Err(ClaimError::NotOwned { claim, pod: pod.name_any() });
     }
     // A pod must not start using a claim that is being deleted.
     if meta.deletion_timestamp.is_some() {
-        return Err("PVC is being deleted".to_owned());
+        return Err(ClaimError::Terminating);
     }
     if claim.status.as_ref().and_then(|status| status.phase.as_deref()) != Some("Bound") {
-        return Err("PVC is not bound".to_owned());
+        return Err(ClaimError::NotBound);
     }
     let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone());
-    name.filter(|name| !name.is_empty()).ok_or_else(|| "PVC has empty pvc.Spec.VolumeName".to_owned())
+    name.filter(|name| !name.is_empty()).ok_or(ClaimError::NoVolumeName)
 }
 
 /// Returns the storage behind a PersistentVolume, after checking that it is bound to `claim`.
@@ -51,16 +53,14 @@ pub(crate) fn backing(
     pod: &Pod,
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
-) -> Result<Backing, String> {
+) -> Result<Backing, ClaimError> {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    let spec = volume.spec.as_ref().ok_or_else(|| format!("found nil pv.Spec of {name}"))?;
-    let holder = spec.claim_ref.as_ref().ok_or_else(|| format!("found nil pv.Spec.ClaimRef of {name}"))?;
+    let missing = |field| ClaimError::MissingField { field, volume: name.to_owned() };
+    let spec = volume.spec.as_ref().ok_or_else(|| missing("pv.Spec"))?;
+    let holder = spec.claim_ref.as_ref().ok_or_else(|| missing("pv.Spec.ClaimRef"))?;
     if holder.uid != claim.metadata.uid {
-        return Err(format!(
-            "expected pvcUID \"{}\" but the claimRef of {name} is of UID \"{}\"",
-            claim.metadata.uid.as_deref().unwrap_or_default(),
-            holder.uid.as_deref().unwrap_or_default(),
-        ));
+        let [expected, found] = [&claim.metadata.uid, &holder.uid].map(|uid| uid.clone().unwrap_or_default());
+        return Err(ClaimError::OtherClaim { volume: name.to_owned(), expected, found });
     }
     if let Some(source) = Source::persistent(pod, claim, volume) {
         return Ok(Backing::Csi(Box::new(source)));
@@ -78,12 +78,13 @@ pub(crate) fn backing(
     } else if let Some(source) = &spec.local {
         Ok(Backing::Local(PathBuf::from(&source.path)))
     } else {
-        Err(format!("no volume plugin matched for volume {name}: only csi, hostPath and local are supported"))
+        Err(ClaimError::NoPlugin(name.to_owned()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use client::kube::ResourceExt;
     use client::volume_claims::claim_name;
     use serde_json::{Value, json};
 
@@ -121,9 +122,9 @@ mod tests {
             serde_json::from_value(json!({ "name": "d", "ephemeral": {} })).expect("valid volume");
         assert_eq!(claim_name(&pod, &plain).as_deref(), Some("c"));
         assert_eq!(claim_name(&pod, &own).as_deref(), Some("p-d"));
-        assert_eq!(bound_to(&claim(json!({})), &pod, &plain), Ok("v".to_owned()));
+        assert_eq!(bound_to(&claim(json!({})), &pod, &plain).expect("bound"), "v");
         let rejected = |changes: Value, volume: &Volume| {
-            bound_to(&claim(changes), &pod, volume).expect_err("claim is rejected")
+            bound_to(&claim(changes), &pod, volume).expect_err("claim is rejected").to_string()
         };
         assert_eq!(rejected(json!({ "status": { "phase": "Pending" } }), &plain), "PVC is not bound");
         let terminating = json!({ "name": "c", "deletionTimestamp": "2026-01-01T00:00:00Z" });
@@ -132,12 +133,14 @@ mod tests {
         let owner =
             json!({ "apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u-pod", "controller": true });
         let owned = claim(json!({ "metadata": { "name": "p-d", "ownerReferences": [owner] } }));
-        assert_eq!(bound_to(&owned, &pod, &own), Ok("v".to_owned()));
+        assert_eq!(bound_to(&owned, &pod, &own).expect("bound"), "v");
     }
 
     #[test]
     fn volume_of_another_claim_or_unsupported_type_is_rejected() {
-        let backing = |volume: &_, claim: &_| backing(&Pod::default(), volume, claim);
+        let backing = |volume: &_, claim: &_| {
+            backing(&Pod::default(), volume, claim).map_err(|error| error.to_string())
+        };
         let local = volume(json!({ "local": { "path": "/data/v" } }));
         assert_eq!(backing(&local, &claim(json!({}))), Ok(Backing::Local("/data/v".into())));
         let host = volume(json!({ "hostPath": { "path": "/data/v", "type": "DirectoryOrCreate" } }));

@@ -1,11 +1,12 @@
 //! hostPath volumes. The upstream counterpart is `pkg/volume/hostpath`.
 
 use std::fs::{self, Permissions};
-use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use client::k8s_openapi::api::core::v1::HostPathVolumeSource;
+
+use crate::volumes::error::SetUpError;
 
 /// Mode of a directory created for a `DirectoryOrCreate` hostPath.
 pub(crate) const DIR_MODE: u32 = 0o755;
@@ -22,11 +23,11 @@ pub(crate) fn relocate(path: &Path, root_dir: &Path) -> PathBuf {
 }
 
 /// Validates a hostPath against its type, creating it first for the `OrCreate` types.
-pub(crate) fn host_path(source: &HostPathVolumeSource, dir_mode: u32) -> Result<PathBuf, String> {
+pub(crate) fn host_path(source: &HostPathVolumeSource, dir_mode: u32) -> Result<PathBuf, SetUpError> {
     let path = PathBuf::from(&source.path);
-    let invalid = |what: &str| Err(format!("hostPath type check failed: {} is not {what}", source.path));
+    let invalid = |expected| Err(SetUpError::HostPathType { path: source.path.clone(), expected });
     let kind = source.type_.as_deref().unwrap_or_default();
-    let failed = |error: io::Error| format!("hostPath {}: {error}", source.path);
+    let failed = |error| SetUpError::HostPath { path: source.path.clone(), source: error };
     match kind {
         "DirectoryOrCreate" if !path.exists() => {
             fs::create_dir_all(&path).map_err(failed)?;

@@ -12,19 +12,20 @@ use nix::mount::{MsFlags, mount};
 
 use crate::config::Containerd;
 use crate::context::NodeContext;
-use crate::cri::namespaced;
+use crate::cri::{CriError, namespaced};
 use crate::mounts::is_mounted;
+use crate::volumes::error::SetUpError;
 
 /// Snapshotter assumed for an externally managed containerd.
 const DEFAULT_SNAPSHOTTER: &str = "overlayfs";
 
 /// Mounts the layers of a local image on `dir`, unless it is already a mount point.
-pub(crate) async fn mount_image(node: &NodeContext, image: &str, dir: &Path) -> Result<(), String> {
-    if is_mounted(dir).map_err(|error| error.to_string())? {
+pub(crate) async fn mount_image(node: &NodeContext, image: &str, dir: &Path) -> Result<(), SetUpError> {
+    if is_mounted(dir)? {
         return Ok(());
     }
-    let chain = node.cri.image_chain(image).await.map_err(|error| error.to_string())?;
-    let parent = chain.ok_or_else(|| format!("runtime reported no chain ID for image {image}"))?;
+    let chain = node.cri.image_chain(image).await?;
+    let parent = chain.ok_or_else(|| SetUpError::NoChain(image.to_owned()))?;
     let snapshotter = match &node.config.containerd {
         Containerd::Managed(managed) => managed.snapshotter.clone(),
         Containerd::Endpoint(_) => DEFAULT_SNAPSHOTTER.to_owned(),
@@ -32,23 +33,21 @@ pub(crate) async fn mount_image(node: &NodeContext, image: &str, dir: &Path) -> 
     // The key is unique per pod and volume, and a pod's containers start sequentially.
     let key = format!("xebec-image-volume-{}", dir.display());
     let mut snapshots = SnapshotsClient::new(node.cri.channel());
-    let error_message = |status: tonic::Status| status.message().to_owned();
     let remove = RemoveSnapshotRequest { snapshotter: snapshotter.clone(), key: key.clone() };
     // Remove a stale view left by a kubelet that was killed at this point.
     let _ = snapshots.remove(namespaced(remove.clone())).await;
     let view = ViewSnapshotRequest { snapshotter, key, parent, ..Default::default() };
-    let viewed = snapshots.view(namespaced(view)).await.map_err(error_message)?.into_inner();
+    let viewed = snapshots.view(namespaced(view)).await.map_err(CriError::from)?.into_inner();
     let mounted = mount_layers(&viewed.mounts, dir);
-    snapshots.remove(namespaced(remove)).await.map_err(error_message)?;
+    snapshots.remove(namespaced(remove)).await.map_err(CriError::from)?;
     mounted
 }
 
-fn mount_layers(mounts: &[Mount], dir: &Path) -> Result<(), String> {
+fn mount_layers(mounts: &[Mount], dir: &Path) -> Result<(), SetUpError> {
     let [layers] = mounts else {
-        return Err(format!("expected one mount for the image, got {}", mounts.len()));
+        return Err(SetUpError::ImageMounts(mounts.len()));
     };
-    let failed = |error: std::io::Error| error.to_string();
-    std::fs::create_dir_all(dir).map_err(failed)?;
+    std::fs::create_dir_all(dir)?;
     let data =
         layers.options.iter().filter(|option| !matches!(option.as_str(), "ro" | "rw" | "bind" | "rbind"));
     let data = data.map(String::as_str).collect::<Vec<_>>().join(",");
@@ -64,5 +63,5 @@ fn mount_layers(mounts: &[Mount], dir: &Path) -> Result<(), String> {
     } else {
         mount(source, dir, Some(layers.r#type.as_str()), flags, Some(data.as_str()))
     };
-    result.map_err(|error| failed(error.into()))
+    result.map_err(|error| SetUpError::Io(error.into()))
 }

@@ -15,7 +15,7 @@ use client::k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod,
     PodSpec, Volume, VolumeProjection,
 };
-use client::kube::{self, Api, Client};
+use client::kube::{Api, Client};
 use client::path_segment;
 use client::volume_claims::claim_name;
 use jiff::Timestamp;
@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use crate::mounts;
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
+use crate::pod::error::ResolveError;
 use crate::pod::identity::PodIdentity;
 use crate::pod::object_cache::{FetchError, ObjectCache, config_map_entries, secret_entries};
 use crate::pod::spec::{all_containers, fs_group, service_account};
@@ -32,23 +33,10 @@ use crate::volumes::claim::{self, Backing};
 use crate::volumes::csi::mounter::CsiVolumes;
 use crate::volumes::csi::registration::REGISTRY_DIR;
 use crate::volumes::csi::source::Source;
+use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
 use crate::volumes::token::TokenManager;
 use crate::volumes::{empty_dir, fs_group, sub_path};
-
-/// A volume setup failure. The messages match upstream's `FailedMount` events.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum VolumeError {
-    /// The volume's source is known, but setting it up failed.
-    #[error("MountVolume.SetUp failed for volume {volume:?} : {reason}")]
-    SetUp { volume: String, reason: String },
-    /// The volume's claim could not be resolved.
-    #[error(
-        "Unable to attach or mount volumes: unmounted volumes=[{volume}], unattached volumes=[], \
-         failed to process volumes=[{volume}]: {reason}"
-    )]
-    Unresolved { volume: String, reason: String },
-}
 
 /// The location of a volume on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,7 +98,10 @@ impl VolumeManager {
         // Image volumes are mounted later, when a container that uses them starts.
         for volume in volumes(content.pod).filter(|volume| volume.image.is_none() && !is_external(volume)) {
             let made = self.set_up_one(content, volume, &mut files).await;
-            made.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })?;
+            made.map_err(|error| VolumeError::SetUp {
+                volume: volume.name.clone(),
+                source: Box::new(error),
+            })?;
         }
         Ok(())
     }
@@ -134,11 +125,11 @@ impl VolumeManager {
         let mut files = VolumeFiles::new();
         for volume in volumes(content.pod).filter(|volume| has_content(volume)) {
             if self.dir(content.pod, volume).exists()
-                && let Err(reason) = self.set_up_one(content, volume, &mut files).await
+                && let Err(error) = self.set_up_one(content, volume, &mut files).await
             {
                 tracing::debug!(
                     volume = volume.name,
-                    reason,
+                    %error,
                     "failed to refresh volume; keeping old contents"
                 );
             }
@@ -171,9 +162,10 @@ impl VolumeManager {
 
     /// Prepares a claim or an inline CSI volume for the pod.
     async fn mount(&self, pod: &Pod, volume: &Volume) -> Result<VolumeLocation, VolumeError> {
-        let unresolved = |reason| VolumeError::Unresolved { volume: volume.name.clone(), reason };
+        let unresolved =
+            |error| VolumeError::Unresolved { volume: volume.name.clone(), source: Box::new(error) };
         let (name, backing) = self.resolve(pod, volume).await.map_err(unresolved)?;
-        let failed = |reason| VolumeError::SetUp { volume: name.clone(), reason };
+        let failed = |error| VolumeError::SetUp { volume: name.clone(), source: Box::new(error) };
         let mut read_only =
             volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
         let (path, is_device) = match backing {
@@ -181,30 +173,25 @@ impl VolumeManager {
             Backing::HostPath(source, dir_mode) => (host_path(&source, dir_mode).map_err(failed)?, false),
             Backing::Local(path) => {
                 if !path.exists() {
-                    return Err(failed(format!("path {:?} does not exist", path.to_string_lossy())));
+                    return Err(failed(SetUpError::MissingPath(path)));
                 }
                 if path.is_dir() && !read_only {
                     let applied = fs_group::apply_for(pod, &path).await;
-                    applied
-                        .map_err(|error| failed(format!("applyFSGroup failed for vol {name}: {error}")))?;
+                    applied.map_err(|source| failed(SetUpError::FsGroup { volume: name.clone(), source }))?;
                 }
                 (path, false)
             }
             Backing::Device(path) => {
                 let is_block = fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device());
                 if !is_block {
-                    return Err(failed(format!("path {:?} is not a block device", path.to_string_lossy())));
+                    return Err(failed(SetUpError::NotADevice(path)));
                 }
                 (path, true)
             }
             Backing::Csi(source) => {
                 read_only |= source.read_only;
-                (
-                    Box::pin(self.csi.set_up(pod, &source, &self.tokens))
-                        .await
-                        .map_err(|error| failed(error.to_string()))?,
-                    source.is_block(),
-                )
+                let path = Box::pin(self.csi.set_up(pod, &source, &self.tokens)).await;
+                (path.map_err(|error| failed(SetUpError::Csi(Box::new(error))))?, source.is_block())
             }
         };
         let location = VolumeLocation { path, read_only, is_device };
@@ -213,7 +200,7 @@ impl VolumeManager {
     }
 
     /// Returns the name and the backing storage of an inline CSI volume, or of the PersistentVolume bound to a claim.
-    async fn resolve(&self, pod: &Pod, volume: &Volume) -> Result<(String, Backing), String> {
+    async fn resolve(&self, pod: &Pod, volume: &Volume) -> Result<(String, Backing), ClaimError> {
         if let Some(source) = &volume.csi {
             return Ok((
                 volume.name.clone(),
@@ -222,20 +209,19 @@ impl VolumeManager {
         }
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let claim_name = claim_name(pod, volume).unwrap_or_default();
-        let processing = |why: String| format!("error processing PVC {namespace}/{claim_name}: {why}");
-        let error_message = |error: kube::Error| match error {
-            kube::Error::Api(response) => response.message,
-            other => other.to_string(),
+        let processing = |error| ClaimError::Processing {
+            claim: format!("{namespace}/{claim_name}"),
+            source: Box::new(error),
         };
+        let unfetched =
+            |what: &str, error| ClaimError::Fetch { what: what.to_owned(), source: Box::new(error) };
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
-        let claim = claims.get(&path_segment(&claim_name)).await.map_err(|error| {
-            processing(format!("failed to fetch PVC from API server: {}", error_message(error)))
-        })?;
+        let claim = claims.get(&path_segment(&claim_name)).await;
+        let claim = claim.map_err(|error| processing(unfetched("PVC", error)))?;
         let name = claim::bound_to(&claim, pod, volume).map_err(processing)?;
         let persistent: Api<PersistentVolume> = Api::all(self.client.clone());
-        let found = persistent.get(&path_segment(&name)).await.map_err(|error| {
-            format!("failed to fetch PV {name} from API server: {}", error_message(error))
-        })?;
+        let found = persistent.get(&path_segment(&name)).await;
+        let found = found.map_err(|error| unfetched(&format!("PV {name}"), error))?;
         Ok((name, claim::backing(pod, &found, &claim)?))
     }
 
@@ -291,7 +277,7 @@ impl VolumeManager {
         content: &VolumeContext<'_>,
         volume: &Volume,
         files: &mut VolumeFiles,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, SetUpError> {
         // Cached sources never make this task wait, and it shares its thread with the node's heartbeat.
         tokio::task::yield_now().await;
         if let Some(source) = &volume.host_path {
@@ -300,27 +286,25 @@ impl VolumeManager {
         }
         let dir = self.dir(content.pod, volume);
         let group = fs_group(content.pod);
-        let io = |error: io::Error| error.to_string();
         if let Some(source) = &volume.empty_dir {
             if source.medium.as_deref().is_some_and(|medium| medium.starts_with("HugePages")) {
-                return Err("huge page volumes are not supported on this node".to_owned());
+                return Err(SetUpError::Unsupported("huge page volumes are"));
             }
             empty_dir::make(
                 &dir,
                 source,
                 group,
                 empty_dir::memory_limit(content.pod, content.node.memory_bytes),
-            )
-            .map_err(io)?;
+            )?;
             return Ok(dir);
         }
         let in_memory = self.collect(files, content, volume).await?;
-        fs::create_dir_all(&dir).map_err(io)?;
+        fs::create_dir_all(&dir)?;
         if in_memory {
-            empty_dir::mount_memory(&dir, None).map_err(io)?;
+            empty_dir::mount_memory(&dir, None)?;
         }
-        fs::set_permissions(&dir, Permissions::from_mode(0o755)).map_err(io)?;
-        atomic_writer::write(&dir, &files.files, group, content.now).map_err(io)?;
+        fs::set_permissions(&dir, Permissions::from_mode(0o755))?;
+        atomic_writer::write(&dir, &files.files, group, content.now)?;
         Ok(dir)
     }
 
@@ -330,7 +314,7 @@ impl VolumeManager {
         files: &mut VolumeFiles,
         content: &VolumeContext<'_>,
         volume: &Volume,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, SetUpError> {
         files.start_volume()?;
         if let Some(source) = &volume.config_map {
             let mode = mode(source.default_mode);
@@ -354,7 +338,7 @@ impl VolumeManager {
             }
             Ok(true)
         } else {
-            Err("volume type is not supported on this node".to_owned())
+            Err(SetUpError::Unsupported("volume type is"))
         }
     }
 
@@ -364,7 +348,7 @@ impl VolumeManager {
         content: &VolumeContext<'_>,
         projection: &VolumeProjection,
         mode: u32,
-    ) -> Result<(), String> {
+    ) -> Result<(), SetUpError> {
         if let Some(source) = &projection.config_map {
             let optional = source.optional == Some(true);
             let entries = config_map(content, &source.name, optional).await?;
@@ -429,12 +413,12 @@ impl VolumeFiles {
     }
 
     /// Drops the files of the previous volume. Fails if a budget is already exceeded.
-    fn start_volume(&mut self) -> Result<(), String> {
+    fn start_volume(&mut self) -> Result<(), ResolveError> {
         self.files.clear();
         self.budget.spend(0).and(self.sources.spend(0))
     }
 
-    fn insert(&mut self, path: String, content: FileContent) -> Result<(), String> {
+    fn insert(&mut self, path: String, content: FileContent) -> Result<(), SetUpError> {
         self.budget
             .spend(Self::FILE_OVERHEAD * path.split('/').count() + path.len() + content.bytes.len())?;
         self.files.insert(path, content);
@@ -481,12 +465,12 @@ async fn config_map(
     content: &VolumeContext<'_>,
     name: &str,
     optional: bool,
-) -> Result<BTreeMap<String, Vec<u8>>, String> {
+) -> Result<BTreeMap<String, Vec<u8>>, ResolveError> {
     let namespace = content.pod.metadata.namespace.as_deref().unwrap_or_default();
     match content.sources.config_map(namespace, name, content.fresh).await {
         Ok(map) => Ok(config_map_entries(&map)),
         Err(FetchError::Missing { .. }) if optional => Ok(BTreeMap::new()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -494,12 +478,12 @@ async fn secret(
     content: &VolumeContext<'_>,
     name: &str,
     optional: bool,
-) -> Result<BTreeMap<String, Vec<u8>>, String> {
+) -> Result<BTreeMap<String, Vec<u8>>, ResolveError> {
     let namespace = content.pod.metadata.namespace.as_deref().unwrap_or_default();
     match content.sources.secret(namespace, name, content.fresh).await {
         Ok(secret) => Ok(secret_entries(&secret)),
         Err(FetchError::Missing { .. }) if optional => Ok(BTreeMap::new()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -510,8 +494,8 @@ fn select(
     items: Option<&[KeyToPath]>,
     default_mode: u32,
     optional: bool,
-    kind: &str,
-) -> Result<(), String> {
+    kind: &'static str,
+) -> Result<(), SetUpError> {
     let sizes = entries.iter().map(|(key, value)| VolumeFiles::KEY_OVERHEAD + key.len() + value.len());
     files.sources.spend(sizes.sum())?;
     let Some(items) = items.filter(|items| !items.is_empty()) else {
@@ -527,7 +511,7 @@ fn select(
                 files.insert(item.path.clone(), FileContent { bytes, mode, user: None })?;
             }
             None if optional => {}
-            None => return Err(format!("references non-existent {kind} key: {}", item.key)),
+            None => return Err(SetUpError::MissingKey { kind, key: item.key.clone() }),
         }
     }
     Ok(())
@@ -538,7 +522,7 @@ fn downward(
     content: &VolumeContext<'_>,
     items: Option<&[DownwardAPIVolumeFile]>,
     default_mode: u32,
-) -> Result<(), String> {
+) -> Result<(), SetUpError> {
     let empty = PodSpec::default();
     let spec = content.pod.spec.as_ref().unwrap_or(&empty);
     for item in items.into_iter().flatten() {
@@ -548,7 +532,7 @@ fn downward(
             let name = selector.container_name.as_deref().unwrap_or_default();
             let container = all_containers(spec)
                 .find(|container| container.name == name)
-                .ok_or_else(|| format!("container {name} not found"))?;
+                .ok_or_else(|| ResolveError::MissingContainer(name.to_owned()))?;
             downward_api::resource(container, content.node, selector)?
         } else {
             continue;
@@ -588,12 +572,12 @@ mod tests {
         let items = vec![KeyToPath { key: "k".to_owned(), path: "a".to_owned(), mode: None }; 65];
         let entries = BTreeMap::from([("k".to_owned(), vec![0; 1 << 20])]);
         let selected = select(&mut VolumeFiles::new(), entries, Some(&items), 0o644, false, "config");
-        assert!(selected.is_err_and(|error| error.contains("would exceed")));
+        assert!(selected.is_err_and(|error| error.to_string().contains("would exceed")));
     }
 
     #[tokio::test]
     async fn volumes_of_a_pod_share_one_budget() -> io::Result<()> {
-        let service = tower::service_fn(|_: http::Request<kube::client::Body>| async {
+        let service = tower::service_fn(|_: http::Request<client::kube::client::Body>| async {
             let map = json!({ "metadata": {}, "data": { "k": "x".repeat(1 << 20) } });
             http::Response::builder().body(http_body_util::Full::new(bytes::Bytes::from(map.to_string())))
         });

@@ -18,17 +18,28 @@ use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::pod::env::PATH_BYTES_MAX;
 
+/// A subPath that could leave its volume.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SubPathError {
+    #[error("SubPath must not be longer than {} bytes", PATH_BYTES_MAX)]
+    TooLong,
+    #[error("error SubPath `{0}` must not be an absolute path")]
+    Absolute(String),
+    #[error("unable to provision SubPath `{0}`: must not contain '..'")]
+    Backstep(String),
+}
+
 /// Rejects absolute paths and `..` components, as upstream.
-pub(crate) fn check_sub_path(sub_path: &str) -> Result<(), String> {
+pub(crate) fn check_sub_path(sub_path: &str) -> Result<(), SubPathError> {
     if sub_path.len() > PATH_BYTES_MAX {
-        return Err(format!("SubPath must not be longer than {PATH_BYTES_MAX} bytes"));
+        return Err(SubPathError::TooLong);
     }
     let path = Path::new(sub_path);
     if path.is_absolute() {
-        return Err(format!("error SubPath `{sub_path}` must not be an absolute path"));
+        return Err(SubPathError::Absolute(sub_path.to_owned()));
     }
     if path.components().any(|part| matches!(part, Component::ParentDir)) {
-        return Err(format!("unable to provision SubPath `{sub_path}`: must not contain '..'"));
+        return Err(SubPathError::Backstep(sub_path.to_owned()));
     }
     Ok(())
 }

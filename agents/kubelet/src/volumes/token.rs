@@ -17,6 +17,15 @@ use crate::pod::identity::PodIdentity;
 /// Maximum age at which a token is refreshed regardless of its lifetime, as upstream.
 const RENEW_MAX: Duration = Duration::from_secs(24 * 3600);
 
+/// Why no token was issued.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenError {
+    #[error("failed to fetch token: {0}")]
+    Request(#[source] Box<client::kube::Error>),
+    #[error("failed to fetch token: TokenRequest response has no {0}")]
+    Incomplete(&'static str),
+}
+
 /// Cached tokens, by pod, ServiceAccount, audience and lifetime.
 pub(crate) struct TokenManager {
     client: Client,
@@ -52,7 +61,7 @@ impl TokenManager {
         audience: Option<&str>,
         seconds: i64,
         now: Timestamp,
-    ) -> Result<CachedToken, String> {
+    ) -> Result<CachedToken, TokenError> {
         let key = Key {
             uid: pod.uid.clone(),
             account: account.to_owned(),
@@ -70,10 +79,7 @@ impl TokenManager {
                 self.cached.lock().insert(key, fresh.clone());
                 Ok(fresh)
             }
-            Err(error) => match cached.filter(|cached| cached.expires > now) {
-                Some(cached) => Ok(cached),
-                None => Err(format!("failed to fetch token: {error}")),
-            },
+            Err(error) => cached.filter(|cached| cached.expires > now).ok_or(error),
         }
     }
 
@@ -82,7 +88,7 @@ impl TokenManager {
         self.cached.lock().retain(|key, _| key.uid != uid);
     }
 
-    async fn request(&self, pod: &PodIdentity, key: &Key, now: Timestamp) -> Result<CachedToken, String> {
+    async fn request(&self, pod: &PodIdentity, key: &Key, now: Timestamp) -> Result<CachedToken, TokenError> {
         let audiences = Some(&key.audience).filter(|audience| !audience.is_empty()).cloned();
         let spec = TokenRequestSpec {
             audiences: audiences.map(|audience| vec![audience]),
@@ -99,10 +105,10 @@ impl TokenManager {
         let response = api
             .create_token_request(&key.account, &PostParams::default(), &request)
             .await
-            .map_err(|error| error.to_string())?;
-        let status = response.status.ok_or("TokenRequest response has no status")?;
-        let token = status.token.ok_or("TokenRequest response has no token")?;
-        let expires = status.expiration_timestamp.ok_or("TokenRequest response has no expiration time")?.0;
+            .map_err(|error| TokenError::Request(Box::new(error)))?;
+        let status = response.status.ok_or(TokenError::Incomplete("status"))?;
+        let token = status.token.ok_or(TokenError::Incomplete("token"))?;
+        let expires = status.expiration_timestamp.ok_or(TokenError::Incomplete("expiration time"))?.0;
         let lifetime = expires.duration_since(now).max(SignedDuration::ZERO);
         let lifetime = Duration::try_from(lifetime).unwrap_or_default();
         Ok(CachedToken { token, renew_at: after(now, (lifetime * 4 / 5).min(RENEW_MAX)), expires })

@@ -56,13 +56,16 @@ pub(crate) fn run(jepsen: &Jepsen) -> ExitCode {
     exit_code(run_all(jepsen))
 }
 
-fn select<T: FromStr<Err = String>>(names: &[String], all: &[(T, &str, &str)]) -> Result<Vec<T>> {
+fn select<T: FromStr<Err = drill::names::UnknownName>>(
+    names: &[String],
+    all: &[(T, &str, &str)],
+) -> Result<Vec<T>> {
     let names: Vec<&str> = match names {
         [only] if only == "all" => all.iter().map(|entry| entry.1).collect(),
         [only] if only == "none" => Vec::new(),
         _ => names.iter().map(String::as_str).collect(),
     };
-    names.into_iter().map(|name| name.parse().map_err(Error::msg)).collect()
+    names.into_iter().map(|name| name.parse().map_err(Error::new)).collect()
 }
 
 fn run_all(jepsen: &Jepsen) -> Result<Verdict> {

@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::client::{Client, attempt, put, revision, unchanged};
 use super::watchers::KEYS;
 
+use crate::names::{self, UnknownName};
+
 const SECOND: u64 = 1_000_000_000;
 const LEASE_TTL_SECONDS: i64 = 2;
 /// The time after which clients move on to a new set, which bounds the size of values.
@@ -85,14 +87,11 @@ impl Workload {
 }
 
 impl FromStr for Workload {
-    type Err = String;
+    type Err = UnknownName;
 
-    fn from_str(name: &str) -> Result<Workload, String> {
+    fn from_str(name: &str) -> Result<Workload, UnknownName> {
         let name = if name == "lock-set" { "lock" } else { name };
-        let found = Workload::ALL.iter().find(|entry| entry.1 == name).map(|entry| entry.0);
-        found.ok_or_else(|| {
-            format!("unknown workload {name}; choose from {}", Workload::ALL.map(|entry| entry.1).join(", "))
-        })
+        names::find("workload", &Workload::ALL.map(|entry| (entry.0, entry.1)), name)
     }
 }
 

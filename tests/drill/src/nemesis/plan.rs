@@ -6,6 +6,8 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
+use crate::names::{self, UnknownName};
+
 /// A directed link between two nodes, as a pair of indexes.
 pub type Link = (usize, usize);
 
@@ -67,13 +69,10 @@ impl Nemesis {
 }
 
 impl FromStr for Nemesis {
-    type Err = String;
+    type Err = UnknownName;
 
-    fn from_str(name: &str) -> Result<Nemesis, String> {
-        let found = Nemesis::ALL.iter().find(|entry| entry.1 == name).map(|entry| entry.0);
-        found.ok_or_else(|| {
-            format!("unknown nemesis {name}; choose from {}", Nemesis::ALL.map(|entry| entry.1).join(", "))
-        })
+    fn from_str(name: &str) -> Result<Nemesis, UnknownName> {
+        names::find("nemesis", &Nemesis::ALL.map(|entry| (entry.0, entry.1)), name)
     }
 }
 

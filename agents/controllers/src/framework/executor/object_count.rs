@@ -5,27 +5,38 @@ use client::kube::Client;
 use serde_json::Value;
 
 use crate::framework::action::Target;
-use crate::framework::request::get;
+use crate::framework::request::{RequestError, get};
+
+/// Why the objects could not be counted.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CountError {
+    #[error("namespaced resource {0:?} not found in discovery")]
+    UnknownResource(String),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("response is not a list with a remainingItemCount")]
+    Response,
+}
 
 /// Counts the objects of a resource such as `leases.coordination.k8s.io` in a namespace. Lists only one object
 /// and relies on `remainingItemCount` for the rest.
-pub(super) async fn count(client: &Client, group_resource: &str, namespace: &str) -> Result<i64, String> {
+pub(super) async fn count(client: &Client, group_resource: &str, namespace: &str) -> Result<i64, CountError> {
     let resources = discover(client).await.resources;
     let resource = resources
         .into_iter()
         .find(|resource| resource.is_namespaced && resource.group_resource() == group_resource)
-        .ok_or_else(|| format!("namespaced resource {group_resource:?} not found in discovery"))?;
+        .ok_or_else(|| CountError::UnknownResource(group_resource.to_owned()))?;
     let path = Target::new(resource.api_version(), resource.plural, namespace, "").path();
-    total(&get(client, &format!("{path}?limit=1")).await.map_err(|error| error.to_string())?)
+    total(&get(client, &format!("{path}?limit=1")).await?)
 }
 
 /// Returns the size of a collection, given its first page.
-fn total(list: &Value) -> Result<i64, String> {
-    let items = list["items"].as_array().ok_or("response is not a list")?;
+fn total(list: &Value) -> Result<i64, CountError> {
+    let items = list["items"].as_array().ok_or(CountError::Response)?;
     let listed = i64::try_from(items.len()).unwrap_or(i64::MAX);
     match &list["metadata"]["remainingItemCount"] {
         Value::Null if list["metadata"]["continue"].as_str().is_some_and(|more| !more.is_empty()) => {
-            Err("paginated list has no remainingItemCount".to_owned())
+            Err(CountError::Response)
         }
         remaining => Ok(listed.saturating_add(remaining.as_i64().unwrap_or(0))),
     }

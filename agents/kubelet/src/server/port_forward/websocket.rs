@@ -44,7 +44,7 @@ pub(super) async fn serve<S, C, F>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin,
     C: AsyncRead + AsyncWrite,
-    F: Future<Output = Result<C, String>>,
+    F: Future<Output = std::io::Result<C>>,
 {
     let (sink, mut source) = socket.split();
     let sink = &Mutex::new(sink);
@@ -63,7 +63,7 @@ pub(super) async fn serve<S, C, F>(
             let (mut from, mut to) = match connection.await {
                 Ok(connection) => tokio::io::split(connection),
                 Err(error) => {
-                    send(channel + 1, error.as_bytes()).await;
+                    send(channel + 1, error.to_string().as_bytes()).await;
                     return;
                 }
             };

@@ -7,6 +7,7 @@ use client::kube;
 use tonic::Status;
 
 use super::api::describe;
+use crate::volumes::token::TokenError;
 
 /// A failed operation on a CSI volume.
 #[derive(Debug, thiserror::Error)]
@@ -31,9 +32,8 @@ pub(crate) enum CsiError {
     Api { action: String, error: Box<kube::Error> },
     #[error("{}: {error}", .path.display())]
     Io { path: PathBuf, error: io::Error },
-    /// A ServiceAccount token for the driver could not be issued.
-    #[error("{0}")]
-    Token(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Token(#[from] TokenError),
 }
 
 impl CsiError {

@@ -409,8 +409,7 @@ impl CsiVolumes {
             let (identity, seconds) = (PodIdentity::of(pod), wanted.expiration_seconds.unwrap_or(3600));
             let token = tokens
                 .get(&identity, service_account(pod), Some(&wanted.audience), seconds, Timestamp::now())
-                .await
-                .map_err(|error| CsiError::Token(error.into()))?;
+                .await?;
             issued.insert(
                 &wanted.audience,
                 json!({"token": token.token, "expirationTimestamp": Time(token.expires)}),

@@ -1,0 +1,86 @@
+//! Errors in setting up volumes. The messages match upstream's `FailedMount` events.
+
+use std::io;
+use std::path::PathBuf;
+
+use client::kube;
+
+use crate::cri::CriError;
+use crate::pod::error::ResolveError;
+use crate::volumes::csi::error::CsiError;
+use crate::volumes::token::TokenError;
+
+/// The failure of one of a pod's volumes.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VolumeError {
+    #[error("MountVolume.SetUp failed for volume {volume:?} : {source}")]
+    SetUp { volume: String, source: Box<SetUpError> },
+    #[error(
+        "Unable to attach or mount volumes: unmounted volumes=[{volume}], unattached volumes=[], \
+         failed to process volumes=[{volume}]: {source}"
+    )]
+    Unresolved { volume: String, source: Box<ClaimError> },
+}
+
+/// Why a claim leads to no storage that the pod may use.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClaimError {
+    #[error("error processing PVC {claim}: {source}")]
+    Processing { claim: String, source: Box<ClaimError> },
+    #[error("failed to fetch {what} from API server: {}", message(.source))]
+    Fetch { what: String, source: Box<kube::Error> },
+    #[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]
+    NotOwned { claim: String, pod: String },
+    #[error("PVC is being deleted")]
+    Terminating,
+    #[error("PVC is not bound")]
+    NotBound,
+    #[error("PVC has empty pvc.Spec.VolumeName")]
+    NoVolumeName,
+    #[error("found nil {field} of {volume}")]
+    MissingField { field: &'static str, volume: String },
+    #[error("expected pvcUID \"{expected}\" but the claimRef of {volume} is of UID \"{found}\"")]
+    OtherClaim { volume: String, expected: String, found: String },
+    #[error("no volume plugin matched for volume {0}: only csi, hostPath and local are supported")]
+    NoPlugin(String),
+}
+
+fn message(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(response) => response.message.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// Why a volume whose source is known could not be set up.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SetUpError {
+    #[error("{0} not supported on this node")]
+    Unsupported(&'static str),
+    #[error("references non-existent {kind} key: {key}")]
+    MissingKey { kind: &'static str, key: String },
+    #[error("hostPath type check failed: {path} is not {expected}")]
+    HostPathType { path: String, expected: &'static str },
+    #[error("hostPath {path}: {source}")]
+    HostPath { path: String, source: io::Error },
+    #[error("path {0:?} does not exist")]
+    MissingPath(PathBuf),
+    #[error("path {0:?} is not a block device")]
+    NotADevice(PathBuf),
+    #[error("applyFSGroup failed for vol {volume}: {source}")]
+    FsGroup { volume: String, source: io::Error },
+    #[error("runtime reported no chain ID for image {0}")]
+    NoChain(String),
+    #[error("expected one mount for the image, got {0}")]
+    ImageMounts(usize),
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    Csi(Box<CsiError>),
+    #[error(transparent)]
+    Runtime(#[from] CriError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
