@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(parsed.len(), 5);
         assert_eq!(parsed[0].quantity(1 << 40), 100 << 20);
         assert_eq!(parsed[1].quantity(1000), 100);
-        assert_eq!(parse(""), Ok(Vec::new()));
+        assert!(parse("").expect("no thresholds").is_empty());
         for invalid in ["memory.available<x", "memory.available", "cpu<1", "nodefs.available<101%"] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }

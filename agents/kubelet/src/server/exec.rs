@@ -232,7 +232,8 @@ mod tests {
                 }
             }
         };
-        assert_eq!(tokio::join!(work, client), (Ok(0), 2 * CHUNK_BYTES));
+        let (code, bytes) = tokio::join!(work, client);
+        assert_eq!((code.ok(), bytes), (Some(0), 2 * CHUNK_BYTES));
         Ok(())
     }
 
@@ -242,7 +243,7 @@ mod tests {
         let (chunks, _queue) = mpsc::channel(1);
         let exited = CancellationToken::new();
         let work = finish_when_done(async { Ok(3) }, pump(STDOUT, Some(output), chunks, &exited), &exited);
-        assert_eq!(work.await, Ok(3));
+        assert_eq!(work.await.ok(), Some(3));
         drop(left_running);
         Ok(())
     }

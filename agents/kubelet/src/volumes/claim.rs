@@ -84,7 +84,6 @@ pub(crate) fn backing(
 
 #[cfg(test)]
 mod tests {
-    use client::kube::ResourceExt;
     use client::volume_claims::claim_name;
     use serde_json::{Value, json};
 

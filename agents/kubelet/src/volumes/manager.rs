@@ -563,7 +563,7 @@ mod tests {
         let items = ["a", "b/c"].map(item);
         let entries = BTreeMap::from([("k".to_owned(), b"v".to_vec())]);
         let mut files = VolumeFiles::new();
-        assert_eq!(select(&mut files, entries, Some(&items[..]), 0o644, false, "config"), Ok(()));
+        select(&mut files, entries, Some(&items[..]), 0o644, false, "config").expect("the key exists");
         assert_eq!(files.files.len(), 2);
     }
 

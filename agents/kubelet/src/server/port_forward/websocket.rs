@@ -128,8 +128,11 @@ mod tests {
         let (ours, theirs) = tokio::io::duplex(1024);
         let (connection, mut pod) = tokio::io::duplex(1024);
         let connection = parking_lot::Mutex::new(Some(connection));
-        let dial =
-            |port| std::future::ready(connection.lock().take_if(|_| port == 258).ok_or("refused".to_owned()));
+        let dial = |port| {
+            std::future::ready(
+                connection.lock().take_if(|_| port == 258).ok_or_else(|| std::io::Error::other("refused")),
+            )
+        };
         let server = serve(
             WebSocketStream::from_raw_socket(ours, Role::Server, None).await,
             Framing::Binary,
