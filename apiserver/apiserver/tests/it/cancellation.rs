@@ -360,8 +360,9 @@ async fn create_with_a_quota_charge() {
 
 #[tokio::test]
 async fn create_with_an_ip_allocation() {
+    // The keys are the Service, its allocation, its IPAddress and the quota.
     let service = json!({"metadata": {"name": "s"}, "spec": {"ports": [{"port": 80}]}});
-    check_every_stage(Write::new(Method::POST, "services", service), Outcome { code: 201, keys: 3 }).await;
+    check_every_stage(Write::new(Method::POST, "services", service), Outcome { code: 201, keys: 4 }).await;
 }
 
 #[tokio::test]
