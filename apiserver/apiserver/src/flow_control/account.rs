@@ -215,7 +215,7 @@ impl Account {
         let mut state = self.state.lock();
         let response = match response_bytes {
             Some(bytes) if bytes <= SMALL_BYTES => 0,
-            Some(bytes) => bytes,
+            Some(bytes) => bytes.min(self.charge_max),
             None => state.held.amounts()[Purpose::Response],
         };
         state.held.set(Amounts::REQUEST.plus(Amounts::of(Purpose::Response, response)));
