@@ -2,39 +2,9 @@
 //! controllers, and every master reports it at `GET /xebec/v1/leader`. This replaces client-go's
 //! `tools/leaderelection`.
 
-use serde::{Deserialize, Serialize};
+pub use endpoints::leader::{LEADER_PATH, Leader};
 
 pub mod runner;
-
-/// The leader endpoint. Every master serves it without authentication.
-pub const LEADER_PATH: &str = "/xebec/v1/leader";
-
-/// A master's response from the leader endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Leader {
-    /// The name of the leader.
-    pub holder: String,
-    /// The leader's Raft term.
-    pub term: u64,
-    /// The resourceVersion that caches must reach before the leader acts.
-    pub since_resource_version: String,
-    /// The URL of the leader's API server.
-    pub url: String,
-    /// The remaining lease time according to the responding master; 0 if it knows only the leader's identity.
-    pub expires_in_milliseconds: u64,
-    /// Whether the responding master is the leader.
-    #[serde(rename = "self")]
-    pub is_self: bool,
-}
-
-impl Leader {
-    /// Returns a key that orders leaders by the start of their leadership. The term alone is not enough:
-    /// terms restart after a recovery or restore, whereas revisions keep increasing.
-    fn since(&self) -> (u64, u64) {
-        (self.since_resource_version.parse().unwrap_or(0), self.term)
-    }
-}
 
 /// The leader lease, as seen by its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +36,7 @@ mod tests {
     fn leader(term: u64, is_self: bool, url: &str) -> Leader {
         Leader {
             holder: url.to_owned(),
+            member_id: 1,
             term,
             since_resource_version: "1".to_owned(),
             url: url.to_owned(),

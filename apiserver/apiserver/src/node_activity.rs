@@ -29,9 +29,9 @@ impl NodeActivity {
     }
 
     /// Returns the time since the latest request of each active node, and forgets the others.
-    pub(crate) fn idle_milliseconds(&self) -> BTreeMap<String, u128> {
+    pub(crate) fn idle_milliseconds(&self) -> BTreeMap<String, u64> {
         let mut nodes = self.0.lock();
         nodes.retain(|_, latest| latest.elapsed() < RETENTION);
-        nodes.iter().map(|(node, latest)| (node.clone(), latest.elapsed().as_millis())).collect()
+        nodes.iter().map(|(node, latest)| (node.clone(), latest.elapsed().as_millis() as u64)).collect()
     }
 }

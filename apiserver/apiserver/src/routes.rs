@@ -8,6 +8,8 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
+use endpoints::leader::{LEADER_PATH, Leader};
+use endpoints::status::{Member, Replica, STATUS_PATH, Status};
 use http::header::ACCEPT;
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode};
@@ -91,8 +93,8 @@ pub(crate) fn router(
         .route("/openapi/v3/{*path}", get(openapi_v3))
         .route("/.well-known/openid-configuration", get(openid_configuration))
         .route("/openid/v1/jwks", get(openid_keys))
-        .route("/xebec/v1/leader", get(leader))
-        .route("/xebec/v1/status", get(status))
+        .route(LEADER_PATH, get(leader))
+        .route(STATUS_PATH, get(status))
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .with_state(RouterState { server, backends })
@@ -299,16 +301,16 @@ async fn leader(State(server): Shared) -> Response<Body> {
         let error = ApiError::service_unavailable("no master is known to hold the leader lease");
         return response::error(&error, Format::JSON);
     };
-    let value = json!({
-        "holder": lease.holder.name,
-        "memberID": lease.holder.id.0,
-        "term": lease.term.0,
-        "sinceResourceVersion": lease.since_revision.0.to_string(),
-        "url": lease.holder.client_url,
-        "expiresInMilliseconds": u64::try_from(lease.remaining.as_millis()).unwrap_or(u64::MAX),
-        "self": lease.is_self,
-    });
-    response::value(StatusCode::OK, &value, Encoding::Json)
+    let leader = Leader {
+        holder: lease.holder.name,
+        member_id: lease.holder.id.0,
+        term: lease.term.0,
+        since_resource_version: lease.since_revision.0.to_string(),
+        url: lease.holder.client_url,
+        expires_in_milliseconds: u64::try_from(lease.remaining.as_millis()).unwrap_or(u64::MAX),
+        is_self: lease.is_self,
+    };
+    response::value(StatusCode::OK, &json!(leader), Encoding::Json)
 }
 
 /// Reports this member's store status for `xebec status`.
@@ -316,42 +318,43 @@ async fn status(State(server): Shared) -> Response<Body> {
     let status = server.store.status();
     let matched: std::collections::HashMap<u64, u64> =
         status.matched.iter().map(|(member, index)| (member.0, index.0)).collect();
-    let members: Vec<Value> = status
+    let members: Vec<Member> = status
         .members
         .iter()
-        .map(|(member, kind)| {
-            json!({
-                "id": member.id.0,
-                "name": member.name,
-                "peerAddress": member.peer_address,
-                "clientURL": member.client_url,
-                "voter": *kind == store_api::status::MemberKind::Voter,
-                "matchedIndex": matched.get(&member.id.0),
-            })
+        .map(|(member, kind)| Member {
+            id: member.id.0,
+            name: member.name.clone(),
+            peer_address: member.peer_address.clone(),
+            client_url: member.client_url.clone(),
+            voter: *kind == store_api::status::MemberKind::Voter,
+            matched_index: matched.get(&member.id.0).copied(),
         })
         .collect();
-    let value = json!({
-        "memberID": status.id.0,
-        "role": format!("{:?}", status.role),
-        "term": status.term.0,
-        "leaderMemberID": status.leader.map(|leader| leader.0),
-        "revision": status.revision.0,
-        "compactedRevision": status.compacted.0,
-        "lastLogIndex": status.last_log.0,
-        "appliedIndex": status.applied.0,
-        "stateHash": format!("{:016x}", status.state_hash),
-        "diskBytes": status.disk_bytes,
-        "storedBytes": status.stored_bytes,
-        "keys": status.keys,
-        "leaderChanges": status.counters.leader_changes,
-        "electionMilliseconds": status.election_millis,
-        "recommendedElectionMilliseconds": store_api::election_timeout::recommended(&status.counters),
-        "fsyncs": status.counters.log_syncs.count,
-        "fsyncMicroseconds": u64::try_from(status.counters.log_syncs.total.as_micros()).unwrap_or(u64::MAX),
-        "pid": std::process::id(),
-        "members": members,
-        "tasks": server.tasks.jobs.health().reports(),
-        "nodeIdleMilliseconds": server.node_activity.idle_milliseconds(),
-    });
-    response::value(StatusCode::OK, &value, Encoding::Json)
+    let replica = Replica {
+        term: status.term.0,
+        revision: status.revision.0,
+        state_hash: format!("{:016x}", status.state_hash),
+        compacted_revision: status.compacted.0,
+        last_log_index: status.last_log.0,
+        applied_index: status.applied.0,
+        keys: status.keys,
+        stored_bytes: status.stored_bytes,
+        leader_changes: status.counters.leader_changes,
+        election_milliseconds: status.election_millis,
+        recommended_election_milliseconds: store_api::election_timeout::recommended(&status.counters),
+        fsyncs: status.counters.log_syncs.count,
+        fsync_microseconds: u64::try_from(status.counters.log_syncs.total.as_micros()).unwrap_or(u64::MAX),
+    };
+    let status = Status {
+        replica,
+        member_id: status.id.0,
+        role: format!("{:?}", status.role),
+        leader_member_id: status.leader.map(|leader| leader.0),
+        disk_bytes: status.disk_bytes,
+        pid: std::process::id(),
+        members,
+        tasks: server.tasks.jobs.health().reports(),
+        node_idle_milliseconds: server.node_activity.idle_milliseconds(),
+    };
+    response::value(StatusCode::OK, &json!(status), Encoding::Json)
 }

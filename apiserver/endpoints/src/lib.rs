@@ -7,3 +7,6 @@
 //! - The JSON form is stable. A new field has a default, so that masters and clients of adjacent releases interoperate.
 
 pub mod drill;
+pub mod leader;
+pub mod members;
+pub mod status;

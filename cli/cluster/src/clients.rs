@@ -2,6 +2,9 @@
 
 pub mod admin;
 pub mod backups;
+pub mod ca_rotation;
 pub mod certificates;
+pub mod members;
 pub mod secrets_encrypt;
 pub mod store_gateway;
+pub mod tokens;

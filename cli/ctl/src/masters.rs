@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use endpoints::status::{STATUS_PATH, Status};
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
-use serde_json::Value;
 
-use crate::api::{Api, items, text};
+use crate::api::Api;
 use crate::error::status;
 use crate::kubeconfig::KubeconfigArgs;
 
-/// The path at which a master reports its own state and the membership.
-pub const STATUS_PATH: &str = "/xebec/v1/status";
 /// A host that is powered off never responds.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -25,11 +23,16 @@ pub struct Masters {
 }
 
 /// Returns the name and URL of each member in a master's status.
-pub(crate) fn members(status: &Value) -> Vec<(String, String)> {
-    let entry = |member: &Value| (text(&member["name"]).to_owned(), text(&member["clientURL"]).to_owned());
-    let mut members: Vec<_> = items(&status["members"]).iter().map(entry).collect();
+pub(crate) fn members(status: &Status) -> Vec<(String, String)> {
+    let mut members: Vec<_> =
+        status.members.iter().map(|member| (member.name.clone(), member.client_url.clone())).collect();
     members.sort();
     members
+}
+
+/// Asks the master behind `api` for its status.
+pub(crate) async fn get_status(api: &Api) -> Result<Status> {
+    Ok(serde_json::from_value(api.get(STATUS_PATH).await?)?)
 }
 
 /// Asks the context's server for the membership. If it is down, the servers of the other contexts with the same
@@ -54,12 +57,12 @@ pub async fn discover(flags: &KubeconfigArgs) -> Result<Masters> {
         }
     }
     let clients: Vec<Api> = seeds.iter().filter_map(|(_, url)| api.at(url).ok()).collect();
-    let ask = async |api: Api| (tokio::time::timeout(TIMEOUT, api.get(STATUS_PATH)).await, api);
+    let ask = async |api: Api| (tokio::time::timeout(TIMEOUT, get_status(&api)).await, api);
     let mut responses: FuturesOrdered<_> = clients.into_iter().map(ask).collect();
     while let Some(response) = responses.next().await {
         match response {
             // A master that is still joining knows no members.
-            (Ok(Ok(status)), api) if !members(&status).is_empty() => {
+            (Ok(Ok(status)), api) if !status.members.is_empty() => {
                 return Ok(Masters { api, urls: members(&status) });
             }
             (Ok(Err(error)), _) if status(&error)["code"].as_u64().is_some_and(|code| code < 500) => {

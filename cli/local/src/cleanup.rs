@@ -12,7 +12,7 @@ use cluster::bootstrap::local_cluster::{Cluster, ClusterDir, Worker};
 use cluster::bootstrap::worker_join;
 use cluster::files;
 use cluster::networking::API_PORT;
-use cluster::process::current_executable;
+use cluster::process::{current_executable, current_thread_runtime};
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use network::{Links, nft};
 use nix::fcntl::{Flock, FlockArg};
@@ -39,8 +39,27 @@ const SIDE_EFFECT_DIRS: [&str; 6] = [
     "/run/xebec",
 ];
 
+/// Stops the cluster and frees what it holds on the host. Its data is kept.
+pub fn down(cluster_dir: &ClusterDir) -> Result<()> {
+    ensure!(
+        cluster_dir.cluster().exists() || cluster_dir.supervisor().exists(),
+        "{} is not a cluster directory: cluster.json not found",
+        cluster_dir.path().display()
+    );
+    stop_supervisor(cluster_dir)?;
+    // Clean up in case the supervisor was killed before it could.
+    current_thread_runtime()?.block_on(clean(cluster_dir))
+}
+
+/// Deletes the directory of a cluster that is [`down`].
+pub fn purge(cluster_dir: &ClusterDir) -> Result<()> {
+    // The cleanup may have left a volume mounted, whose data is not the cluster's to delete.
+    kubelet::unmount_and_remove(cluster_dir.path())
+        .with_context(|| format!("failed to remove {}", cluster_dir.path().display()))
+}
+
 /// Sends SIGTERM to the cluster's supervisor, if one is running, and waits for it to exit.
-pub fn stop_supervisor(cluster_dir: &ClusterDir) -> Result<()> {
+fn stop_supervisor(cluster_dir: &ClusterDir) -> Result<()> {
     let Ok(file) = File::open(cluster_dir.supervisor()) else { return Ok(()) };
     // If the lock is free, the supervisor has exited and the PID in the file is stale.
     let Err((mut file, _)) = Flock::lock(file, FlockArg::LockSharedNonblock) else { return Ok(()) };
@@ -85,7 +104,7 @@ fn remove_side_effect_dirs(cluster_dir: &ClusterDir) {
 }
 
 /// Stops a cluster's leftover processes and removes its host resources. Idempotent.
-pub async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
+pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
     if !cluster_dir.cluster().exists() {
         return Ok(());
     }

@@ -174,7 +174,7 @@ pub(crate) async fn leave_bridge(links: &Links, netns: &str, link: &str) -> Resu
 }
 
 /// Returns the first cluster number whose bridge, namespaces and ports are unused.
-pub fn free_number(cluster_dir: &ClusterDir) -> Result<u8> {
+pub(crate) fn free_number(cluster_dir: &ClusterDir) -> Result<u8> {
     (0..CLUSTERS_MAX)
         .find(|number| {
             !Path::new(&format!("/sys/class/net/xebec{number}")).exists()
@@ -203,7 +203,7 @@ fn claim(number: u8) -> bool {
 }
 
 /// Like [`claim`], but gives a holder that is exiting the time to do so.
-pub async fn wait_for_claim(number: u8) -> bool {
+pub(crate) async fn wait_for_claim(number: u8) -> bool {
     let deadline = Instant::now() + CLAIM_WAIT;
     while !claim(number) {
         if Instant::now() >= deadline {

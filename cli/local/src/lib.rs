@@ -4,10 +4,16 @@
 //! - Masters and workers are child processes of the same binary, so an operator can do the same by hand with
 //!   `xebec master` and `xebec worker`. This crate links neither.
 
-pub mod cleanup;
+mod cleanup;
 mod dns_probe;
-pub mod host_network;
-pub mod lifecycle;
-pub mod processes;
-pub mod progress;
+mod host_network;
+mod lifecycle;
+mod processes;
+mod progress;
+mod up;
 mod worker_command;
+
+pub use cleanup::{down, purge};
+pub use host_network::registry_address;
+pub use progress::Progress;
+pub use up::{Config, up};

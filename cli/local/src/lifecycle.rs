@@ -29,7 +29,7 @@ const READY_POLL: Duration = Duration::from_millis(50);
 
 /// Sets up the host, starts all processes and keeps them running until SIGTERM or SIGINT, then cleans up.
 /// `masters` are the master processes to run.
-pub async fn run_cluster(
+pub(crate) async fn run_cluster(
     cluster_dir: &ClusterDir,
     cluster: &Cluster,
     masters: Vec<Process>,
@@ -110,7 +110,7 @@ fn report_failure(failure: &Failure, progress: &Progress) {
 }
 
 /// Locks the PID file and writes this process's PID to it. Fails if the cluster is already running.
-pub fn lock(cluster_dir: &ClusterDir) -> Result<Flock<File>> {
+pub(crate) fn lock(cluster_dir: &ClusterDir) -> Result<Flock<File>> {
     fs::create_dir_all(cluster_dir.logs())
         .with_context(|| format!("failed to create {}", cluster_dir.path().display()))?;
     let path = cluster_dir.supervisor();

@@ -17,17 +17,17 @@ const FAILURES_MAX: usize = 64;
 
 /// A master or a worker.
 #[derive(Clone, Debug)]
-pub struct Process {
+pub(crate) struct Process {
     /// The display name, such as `master-1`.
-    pub name: String,
+    pub(crate) name: String,
     /// The arguments to pass to this binary.
-    pub args: Vec<String>,
+    pub(crate) args: Vec<String>,
     /// The file to which stdout and stderr are appended.
-    pub log: PathBuf,
+    pub(crate) log: PathBuf,
     /// The PID file, which exists while the process runs.
-    pub pid_file: PathBuf,
+    pub(crate) pid_file: PathBuf,
     /// The grace period between SIGTERM and SIGKILL.
-    pub grace: Duration,
+    pub(crate) grace: Duration,
 }
 
 /// A process that exited or could not be started.

@@ -32,7 +32,7 @@ use crate::front_proxy;
 use crate::join_endpoint::JoinHandler;
 use crate::kubelet_dialer::KubeletDialer;
 use crate::master_tokens::MasterTokens;
-use crate::member_endpoint::{REMOVE_MEMBER_PATH, RemoveMemberHandler};
+use crate::member_endpoint::RemoveMemberHandler;
 use crate::secrets_encryption::SecretsEncryption;
 
 /// The time that in-flight requests are given to finish after SIGTERM.
@@ -85,7 +85,7 @@ pub(crate) async fn start_api_server(
         has_local_path: config.components.has(Component::LocalPath),
         extensions: vec![
             Extension {
-                path: REMOVE_MEMBER_PATH,
+                path: endpoints::members::REMOVE_PATH,
                 handler: Arc::new(RemoveMemberHandler { store: store.handle(), client: store.client() }),
             },
             Extension {

@@ -16,7 +16,9 @@ use cluster::backup::sealed;
 use cluster::backup::series::Series;
 use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::bootstrap::master_config::MasterConfig;
-use cluster::clients::backups::{BACKUP_STATUS_PATH, BackupStatus, RECOVERY_KEY_PATH, SNAPSHOT_PATH};
+use cluster::clients::backups::{
+    BACKUP_STATUS_PATH, BackupStatus, RECOVERY_KEY_PATH, SNAPSHOT_PATH, SnapshotStarted,
+};
 use cluster::flags::backup::BackupArgs;
 use component_base::{Backoff, BlockingQueue, Impact, Job, Task, Tasks};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -184,7 +186,7 @@ fn unavailable(error: impl Into<anyhow::Error>) -> ApiError {
 #[async_trait]
 impl ExtensionHandler for Backups {
     async fn handle(&self, _body: &[u8]) -> Result<Value, ApiError> {
-        Ok(json!({"covers": (self.trigger)().0}))
+        Ok(json!(SnapshotStarted { covers: (self.trigger)().0 }))
     }
 
     async fn download(&self) -> Result<BoxStream<'static, io::Result<Bytes>>, ApiError> {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow, ensure};
 use apimachinery::{ApiError, GroupResource, StatusReason, names};
 use apiserver::ExtensionHandler;
 use async_trait::async_trait;
@@ -145,13 +145,11 @@ pub(crate) fn master_names(store: &StoreHandle, tls_sans: &[String]) -> Vec<Stri
 }
 
 /// Validates a node name. The name becomes a DNS SAN, so those of the API server and the masters are rejected.
-fn check_name(node_name: &str, masters: &[String]) -> Result<(), String> {
+fn check_name(node_name: &str, masters: &[String]) -> Result<()> {
     let errors = names::dns1123_subdomain(node_name);
-    if !errors.is_empty() {
-        return Err(errors.join(", "));
-    }
+    ensure!(errors.is_empty(), "{}", errors.join(", "));
     check_node_name(node_name, masters)
-        .map_err(|reason| format!("{reason}; choose another name with --name NAME"))
+        .map_err(|reason| anyhow!("{reason}; choose another name with --name NAME"))
 }
 
 #[async_trait]
@@ -174,7 +172,7 @@ mod tests {
         let check_name = |name: &str| check_name(name, &["a".to_owned()]);
         assert!(check_name("a").is_err() && check_name("10.0.0.1").is_err());
         for name in ["worker-1", "kubernetes.example.com", "master-1"] {
-            assert_eq!(check_name(name), Ok(()), "{name}");
+            assert!(check_name(name).is_ok(), "{name}");
         }
         for name in ["kubernetes", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"] {
             assert!(check_name(name).is_err(), "{name}");

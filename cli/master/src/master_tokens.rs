@@ -9,7 +9,7 @@ use apiserver::ExtensionHandler;
 use async_trait::async_trait;
 use auth::{Authenticated, BootstrapToken, TokenAuthenticator, UserInfo};
 use cluster::bootstrap::master_config::MasterConfig;
-use cluster::bootstrap::master_join::{TokenInfo, TokenRequest, parse_credential};
+use cluster::bootstrap::master_join::{STORE_PREFIX, TokenInfo, TokenRequest, parse_credential};
 use cluster::bootstrap::multi_host;
 use jiff::{SignedDuration, Timestamp};
 use registry::store_errors::{read_error, write_error};
@@ -17,13 +17,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::{Client, Compare, Consistency, KeyRange, KeyValue, Op, Txn};
 
-/// The lifetime of a token unless `--ttl` is set.
-pub const DEFAULT_TTL: SignedDuration = SignedDuration::from_hours(1);
 const TTL_MAX: SignedDuration = SignedDuration::from_hours(24 * 7);
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 const TOKENS_MAX: usize = 64;
-/// The store prefix of the tokens.
-pub const PREFIX: &str = "/xebec/master-tokens/";
 
 /// A master token as stored.
 #[derive(Serialize, Deserialize)]
@@ -58,7 +54,7 @@ fn sha256(text: &str) -> String {
 }
 
 fn key(id: &str) -> String {
-    format!("{PREFIX}{id}")
+    format!("{STORE_PREFIX}{id}")
 }
 
 /// The master tokens of a cluster: their authenticator, and the endpoint behind `xebec token`.
@@ -104,7 +100,7 @@ impl MasterTokens {
 
     async fn list(&self) -> Result<Vec<TokenInfo>, ApiError> {
         let found =
-            self.store.get_range(KeyRange::prefix(PREFIX)).await.map_err(|error| read_error(&error))?;
+            self.store.get_range(KeyRange::prefix(STORE_PREFIX)).await.map_err(|error| read_error(&error))?;
         Ok(found.kvs.iter().filter_map(|kv| Some(Record::decode(kv)?.info)).collect())
     }
 
@@ -183,6 +179,8 @@ impl ExtensionHandler for MasterTokens {
 
 #[cfg(test)]
 mod tests {
+    use cluster::bootstrap::master_join::DEFAULT_TTL;
+
     use super::*;
 
     #[tokio::test]

@@ -11,7 +11,7 @@ use clap::Args;
 use cluster::bootstrap::endpoint::Endpoint;
 use cluster::bootstrap::join_client::check_servers;
 use cluster::bootstrap::master_config::MasterConfig;
-use cluster::bootstrap::master_join::Joining;
+use cluster::bootstrap::master_join::{DEFAULT_TTL, Joining};
 use cluster::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions, SharedConfig};
 use cluster::bootstrap::preflight;
 use cluster::flags::components::ComponentArgs;
@@ -28,7 +28,7 @@ use store::{MemberKind, Store, StoreHandle};
 use time::OffsetDateTime;
 
 use crate::loopback::Loopback;
-use crate::master_tokens::{DEFAULT_TTL, MasterTokens};
+use crate::master_tokens::MasterTokens;
 use crate::node;
 
 /// The IDs of the flags that do not apply to a master of `xebec up`.

@@ -27,7 +27,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["store-api", "store-env", "store-mvcc", "store-sled", "store-backup", "store-etcd", "store-raft"],
     ),
     ("resources", &[]),
-    ("endpoints", &[]),
+    ("endpoints", &["component-base"]),
     ("apimachinery", &["resources"]),
     ("cron", &["resources"]),
     ("cel", &["resources", "apimachinery"]),
@@ -50,16 +50,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Checks and merges manifests with the schemas of the built-in kinds.
     ("ctl", &["apimachinery", "kinds", "kubeconfig", "client"]),
     // Links neither the API server nor an agent, so that it compiles in parallel with them.
-    (
-        "cluster",
-        &["store", "apimachinery", "auth", "admission", "registry", "client", "network", "ctl", "endpoints"],
-    ),
+    ("cluster", &["store", "apimachinery", "auth", "admission", "registry", "client", "network", "ctl"]),
     (
         "master",
         &[
             "cluster",
             "store",
-            "endpoints",
             "apimachinery",
             "kinds",
             "auth",
@@ -94,14 +90,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "apiserver",
         ],
     ),
-    ("drill", &["endpoints", "kubeconfig", "client", "network", "checker"]),
+    ("drill", &["kubeconfig", "client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
     // Also measures replicas directly, without the gRPC layer.
     ("bench", &["kubeconfig", "client", "store-api", "store-env", "store-raft"]),
 ];
 
-/// Crates that hold one shared mechanism each, which any other crate may use.
-const FOUNDATIONS: &[&str] = &["component-base", "transport"];
+/// Leaf crates with shared mechanisms or types, which any other crate may use.
+const FOUNDATIONS: &[&str] = &["component-base", "transport", "endpoints"];
 
 /// Large external dependencies and the only crates that may use each.
 const EXCLUSIVE: &[(&str, &str)] = &[

@@ -8,6 +8,7 @@ use std::{fmt, io};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use object_store::{ObjectStore, ObjectStoreExt};
 use tokio::fs;
@@ -82,72 +83,84 @@ impl Location {
     }
 
     /// Lists the backups in this directory by name, which puts scheduled ones in chronological order.
-    pub async fn list(&self) -> Result<Vec<String>> {
-        let listed = async {
-            let mut names = Vec::new();
-            match self {
-                Location::Local(path) => {
-                    let mut entries = fs::read_dir(path).await?;
-                    while let Some(entry) = entries.next_entry().await? {
-                        names.extend(entry.file_name().into_string());
+    pub fn list(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        Box::pin(async move {
+            let listed = async {
+                let mut names = Vec::new();
+                match self {
+                    Location::Local(path) => {
+                        let mut entries = fs::read_dir(path).await?;
+                        while let Some(entry) = entries.next_entry().await? {
+                            names.extend(entry.file_name().into_string());
+                        }
+                    }
+                    Location::S3 { bucket, key } => {
+                        let found = client(bucket).await?.list_with_delimiter(Some(key)).await;
+                        let objects = found.map_err(s3::explain)?.objects;
+                        names.extend(
+                            objects.iter().filter_map(|found| found.location.filename()).map(str::to_owned),
+                        );
                     }
                 }
-                Location::S3 { bucket, key } => {
-                    let found = client(bucket).await?.list_with_delimiter(Some(key)).await;
-                    let objects = found.map_err(s3::explain)?.objects;
-                    names.extend(
-                        objects.iter().filter_map(|found| found.location.filename()).map(str::to_owned),
-                    );
-                }
-            }
-            anyhow::Ok(names)
-        };
-        let mut names = listed.await.with_context(|| format!("failed to list {self}"))?;
-        names.retain(|name| [".snapshot", ".xebec", ".db"].iter().any(|extension| name.ends_with(extension)));
-        names.sort();
-        Ok(names)
+                anyhow::Ok(names)
+            };
+            let mut names = listed.await.with_context(|| format!("failed to list {self}"))?;
+            names.retain(|name| {
+                [".snapshot", ".xebec", ".db"].iter().any(|extension| name.ends_with(extension))
+            });
+            names.sort();
+            Ok(names)
+        })
     }
 
     /// Reads the whole file.
-    pub async fn read(&self) -> Result<Vec<u8>> {
-        let read = async {
-            match self {
-                Location::Local(path) => anyhow::Ok(fs::read(path).await?),
-                Location::S3 { bucket, key } => {
-                    let object = client(bucket).await?.get(key).await.map_err(s3::explain)?;
-                    Ok(object.bytes().await.map_err(s3::explain)?.into())
+    pub fn read(&self) -> BoxFuture<'_, Result<Vec<u8>>> {
+        Box::pin(async move {
+            let read = async {
+                match self {
+                    Location::Local(path) => anyhow::Ok(fs::read(path).await?),
+                    Location::S3 { bucket, key } => {
+                        let object = client(bucket).await?.get(key).await.map_err(s3::explain)?;
+                        Ok(object.bytes().await.map_err(s3::explain)?.into())
+                    }
                 }
-            }
-        };
-        read.await.with_context(|| format!("failed to read {self}"))
+            };
+            read.await.with_context(|| format!("failed to read {self}"))
+        })
     }
 
     /// Writes the file atomically. A local file is readable only by its owner.
-    pub async fn write(&self, chunks: BoxStream<'static, io::Result<Bytes>>) -> Result<()> {
-        let written = async {
-            match self {
-                Location::Local(path) => Ok(write_file(&std::path::absolute(path)?, chunks).await?),
-                Location::S3 { bucket, key } => {
-                    s3::upload(&*client(bucket).await?, key, chunks.fuse().boxed()).await
+    pub fn write(&self, chunks: BoxStream<'static, io::Result<Bytes>>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let written = async {
+                match self {
+                    Location::Local(path) => Ok(write_file(&std::path::absolute(path)?, chunks).await?),
+                    Location::S3 { bucket, key } => {
+                        s3::upload(&*client(bucket).await?, key, chunks.fuse().boxed()).await
+                    }
                 }
-            }
-        };
-        written.await.with_context(|| format!("failed to write {self}"))
+            };
+            written.await.with_context(|| format!("failed to write {self}"))
+        })
     }
 
     /// Deletes the file.
-    pub async fn delete(&self) -> Result<()> {
-        let deleted = async {
-            match self {
-                Location::Local(path) => match fs::remove_file(path).await {
-                    // Another master that shares the directory was first.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                    removed => Ok(removed?),
-                },
-                Location::S3 { bucket, key } => client(bucket).await?.delete(key).await.map_err(s3::explain),
-            }
-        };
-        deleted.await.with_context(|| format!("failed to delete {self}"))
+    pub fn delete(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let deleted = async {
+                match self {
+                    Location::Local(path) => match fs::remove_file(path).await {
+                        // Another master that shares the directory was first.
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                        removed => Ok(removed?),
+                    },
+                    Location::S3 { bucket, key } => {
+                        client(bucket).await?.delete(key).await.map_err(s3::explain)
+                    }
+                }
+            };
+            deleted.await.with_context(|| format!("failed to delete {self}"))
+        })
     }
 }
 

@@ -7,13 +7,22 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::GroupResource;
+use ctl::cluster_dirs;
+use futures::future::LocalBoxFuture;
+use registry::keys;
 use store::Revision;
 use store::backup::{Backup, REVISION_BUMP, State};
+use time::OffsetDateTime;
 
+use crate::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
 use crate::backup::source::data_dirs;
-use crate::bootstrap::local_cluster::ClusterDir;
+use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
 use crate::bootstrap::multi_host::{self, SharedConfig};
 use crate::bootstrap::restore::{restore_local_cluster, restore_standalone_master};
+use crate::bootstrap::{local_provisioning, master_join};
+use crate::files;
+use crate::pki::encryption_keys;
 
 /// Returns the amount to add to `revision`, so that no earlier cluster has issued the result.
 ///
@@ -41,7 +50,7 @@ fn infer_name(dir: &Path) -> Result<String> {
 
 /// Replaces the data of the stopped masters in `dir`, and returns the revision at which the cluster starts and any
 /// lines for the operator. `name` selects a standalone master, and `bump` overrides [`revision_bump`].
-pub async fn install(
+pub(crate) async fn install(
     mut backup: Backup,
     dir: &Path,
     name: Option<&str>,
@@ -72,17 +81,17 @@ pub async fn install(
 
 /// Records whose data the directory now holds, so that no other master starts on it.
 fn record_owner(dir: &Path, name: &str) -> Result<()> {
-    crate::files::write(&multi_host::data_dir(dir).with_file_name("name"), name.as_bytes())
+    files::write(&multi_host::data_dir(dir).with_file_name("name"), name.as_bytes())
 }
 
 /// A directory in which a cluster is being created. Unless it is kept, it is put back as it was on drop.
-pub struct NewClusterDir {
+pub(crate) struct NewClusterDir {
     created: Vec<PathBuf>,
 }
 
 impl NewClusterDir {
     /// Fails if `dir` contains parts of a cluster.
-    pub fn claim(dir: &Path) -> Result<NewClusterDir> {
+    pub(crate) fn claim(dir: &Path) -> Result<NewClusterDir> {
         let entries =
             ["cluster.json", "cluster", "master", "pki", "masters", "join-token", "admin.kubeconfig"];
         let mut created = entries.map(|entry| dir.join(entry)).to_vec();
@@ -97,7 +106,7 @@ impl NewClusterDir {
     }
 
     /// Keeps what was created, which is otherwise deleted on drop.
-    pub fn keep(mut self) {
+    pub(crate) fn keep(mut self) {
         self.created.clear();
     }
 }
@@ -109,6 +118,81 @@ impl Drop for NewClusterDir {
             let _ = fs::remove_dir_all(path).or_else(|_| fs::remove_file(path));
         }
     }
+}
+
+/// Restores a backup of a cluster into `dir` as the only copy of its state. `keys` are the opened keys of the backup, which an empty
+/// `dir` needs, and `key_id` names the recovery key that opens them. Changes nothing unless all Secrets can be decrypted.
+pub fn restore_cluster<'a>(
+    mut backup: Backup,
+    dir: &'a Path,
+    keys: Option<ClusterKeys>,
+    key_id: Option<String>,
+    name: Option<&'a str>,
+    bump_revision: Option<u64>,
+) -> LocalBoxFuture<'a, Result<(Revision, String)>> {
+    Box::pin(async move {
+        // A master token works once, and may have been used since the backup.
+        backup.retain(|kv| !kv.key.starts_with(master_join::STORE_PREFIX.as_bytes()));
+        let mut created = None;
+        if !is_cluster_dir(dir) {
+            let keys = keys.as_ref().with_context(|| match key_id {
+                Some(id) => format!(
+                    "{} has no cluster; pass recovery key {id} with --recovery-key-file, or choose another --dir",
+                    dir.display()
+                ),
+                None => format!(
+                    "{} is not a cluster or master directory, and the backup contains no keys; copy the cluster's \
+                     `cluster` directory there, or choose another --dir",
+                    dir.display()
+                ),
+            })?;
+            created = Some(NewClusterDir::claim(dir)?);
+            keys.write(dir)?;
+            let cluster_dir = ClusterDir::new(dir)?;
+            if cluster_dir.cluster().exists() {
+                provision_local_cluster(&cluster_dir, &mut backup)?;
+            }
+        }
+        let pki = pki_of(dir)?;
+        let mut keyring = encryption_keys::load(&pki)?;
+        let mut missing = Vec::new();
+        if let Some(keys) = keys {
+            ensure!(
+                keys.text("peer-ca.key") == Some(&files::read_to_string(&pki.join("peer-ca.key"))?),
+                "{} has other CAs than the backup; choose an empty --dir, or keep them: add the backup's root keys to \
+                 `encryption-keys`, and omit the recovery key",
+                dir.display()
+            );
+            missing = encryption_keys::load_from(|name| keys.text(name))?.roots;
+            missing.retain(|root| keyring.roots.iter().all(|known| known.id() != root.id()));
+            keyring.roots.extend(missing.clone());
+        }
+        backup.key_values().iter().try_for_each(|kv| keyring.verify(kv)).with_context(|| {
+            format!(
+                "nothing was restored: the keys in {} do not fit the backup; pass the recovery key",
+                pki.display()
+            )
+        })?;
+        missing.into_iter().try_for_each(|root| encryption_keys::add(&pki, root))?;
+        let installed = install(backup, dir, name, bump_revision).await?;
+        created.into_iter().for_each(NewClusterDir::keep);
+        if ClusterDir::new(dir)?.cluster().exists() {
+            cluster_dirs::record(dir);
+        }
+        Ok(installed)
+    })
+}
+
+/// Recreates the configuration of an `xebec up` cluster. Its workers lost their credentials with the directory, and
+/// can join again only once their Nodes are gone.
+fn provision_local_cluster(cluster_dir: &ClusterDir, backup: &mut Backup) -> Result<()> {
+    let cluster = Cluster::read(cluster_dir)?;
+    local_provisioning::prepare(cluster_dir, &cluster, OffsetDateTime::now_utc())?;
+    let nodes = GroupResource::new("", "nodes");
+    backup.retain(|kv| {
+        cluster.workers.iter().all(|worker| kv.key != keys::object_key(&nodes, "", &worker.name))
+    });
+    Ok(())
 }
 
 #[cfg(test)]

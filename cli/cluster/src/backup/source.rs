@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use ctl::{Api, KubeconfigArgs};
 use futures::TryStreamExt;
+use futures::future::LocalBoxFuture;
 use store::backup::{Format, State};
 
 use crate::backup::backup_file::{BackupFile, ReadOptions};
@@ -40,42 +41,44 @@ pub(crate) fn data_dirs(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
 }
 
 /// Backs up the cluster in `dir`, whether or not its masters run.
-pub async fn from_cluster_dir(dir: &Path) -> Result<BackupFile> {
-    let pki = pki_of(dir)?;
-    let masters = Masters::load(dir)?;
-    let mut newest: Option<State> = None;
-    let mut readable = 0;
-    for (name, data_dir) in data_dirs(dir)? {
-        match State::from_data_dir(&data_dir).await {
-            Ok(state) => {
-                readable += 1;
-                if newest.as_ref().is_none_or(|newest| state.is_ahead_of(newest)) {
-                    newest = Some(state);
+pub fn from_cluster_dir(dir: &Path) -> LocalBoxFuture<'_, Result<BackupFile>> {
+    Box::pin(async move {
+        let pki = pki_of(dir)?;
+        let masters = Masters::load(dir)?;
+        let mut newest: Option<State> = None;
+        let mut readable = 0;
+        for (name, data_dir) in data_dirs(dir)? {
+            match State::from_data_dir(&data_dir).await {
+                Ok(state) => {
+                    readable += 1;
+                    if newest.as_ref().is_none_or(|newest| state.is_ahead_of(newest)) {
+                        newest = Some(state);
+                    }
                 }
-            }
-            Err(store::Error::DataDirInUse(_)) => {
-                let api = api_of(dir, Some(&name))?;
-                match backups::download(&api).await {
-                    Ok(bytes) => return verify(bytes, Some(pki)),
-                    Err(error) => tracing::warn!(
-                        master = name,
-                        error = format!("{error:#}"),
-                        "download failed; reading the master's own state, which may lack the latest writes"
-                    ),
+                Err(store::Error::DataDirInUse(_)) => {
+                    let api = api_of(dir, Some(&name))?;
+                    match backups::download(&api).await {
+                        Ok(bytes) => return verify(bytes, Some(pki)),
+                        Err(error) => tracing::warn!(
+                            master = name,
+                            error = format!("{error:#}"),
+                            "download failed; reading the master's own state, which may lack the latest writes"
+                        ),
+                    }
+                    return encode(&read_running(&api, &data_dir).await?, Some(pki)).await;
                 }
-                return encode(&read_running(&api, &data_dir).await?, Some(pki)).await;
-            }
-            Err(error) => {
-                let error = format!("{:#}", anyhow::Error::new(error));
-                tracing::warn!(master = name, error, "failed to read data directory");
+                Err(error) => {
+                    let error = format!("{:#}", anyhow::Error::new(error));
+                    tracing::warn!(master = name, error, "failed to read data directory");
+                }
             }
         }
-    }
-    let state = newest.filter(|_| readable > masters.urls.len() / 2).context(
-        "the data of a majority of masters cannot be read, so acknowledged writes may be missing; use --kubeconfig \
-         if other masters are running, or --data-dir to back up a single master",
-    )?;
-    encode(&state, Some(pki)).await
+        let state = newest.filter(|_| readable > masters.urls.len() / 2).context(
+            "the data of a majority of masters cannot be read, so acknowledged writes may be missing; use --kubeconfig \
+             if other masters are running, or --data-dir to back up a single master",
+        )?;
+        encode(&state, Some(pki)).await
+    })
 }
 
 /// Reads the state of a running master from its data directory. This needs no quorum.
@@ -99,11 +102,14 @@ async fn read_running(api: &Api, data_dir: &Path) -> Result<State> {
 }
 
 /// Backs up a stopped member, with the keys of the master that it belongs to, if any.
-pub async fn from_data_dir(data_dir: &Path) -> Result<BackupFile> {
-    let (state, data_dir) = (State::from_data_dir(data_dir).await?, std::path::absolute(data_dir)?);
-    let local = || Some(files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).ok()?.pki);
-    let pki = multi_host::dir_of(&data_dir).map(multi_host::shared_dir).or_else(local);
-    encode(&state, pki).await
+pub fn from_data_dir(data_dir: &Path) -> LocalBoxFuture<'_, Result<BackupFile>> {
+    Box::pin(async move {
+        let (state, data_dir) = (State::from_data_dir(data_dir).await?, std::path::absolute(data_dir)?);
+        let local =
+            || Some(files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).ok()?.pki);
+        let pki = multi_host::dir_of(&data_dir).map(multi_host::shared_dir).or_else(local);
+        encode(&state, pki).await
+    })
 }
 
 async fn encode(state: &State, pki: Option<PathBuf>) -> Result<BackupFile> {

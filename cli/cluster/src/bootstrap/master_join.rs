@@ -14,7 +14,7 @@ use auth::{BootstrapToken, JoinToken};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Uri;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use store::{Member, MemberKind};
 
@@ -26,6 +26,10 @@ use crate::pki::cluster_cas::ETCD_CLIENT;
 
 /// The URL path at which administrators manage master tokens.
 pub const MASTER_TOKENS_PATH: &str = "/xebec/v1/master-tokens";
+/// The lifetime of a master token unless `--ttl` is set.
+pub const DEFAULT_TTL: SignedDuration = SignedDuration::from_hours(1);
+/// The prefix of the store keys of master tokens, which the Kubernetes API does not serve.
+pub const STORE_PREFIX: &str = "/xebec/master-tokens/";
 const CREDENTIAL_PREFIX: &str = "xebec-master:";
 
 /// The body of a request to [`MASTER_TOKENS_PATH`]. The response lists the tokens as they were before.

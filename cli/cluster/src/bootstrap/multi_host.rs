@@ -65,16 +65,30 @@ pub struct NamedAddress {
     pub address: Ipv4Addr,
 }
 
-impl FromStr for NamedAddress {
-    type Err = String;
+/// Why a text is not a [`NamedAddress`].
+#[derive(Debug, thiserror::Error)]
+pub enum NamedAddressError {
+    /// It has no `=`.
+    #[error("expected NAME=ADDRESS, e.g. master-1=10.0.0.1")]
+    Syntax,
+    /// The name is not a DNS subdomain, for these reasons.
+    #[error("invalid name {0:?}: {reasons}", reasons = .1.join(", "))]
+    Name(String, Vec<String>),
+    /// The address does not resolve.
+    #[error("{0:#}")]
+    Address(anyhow::Error),
+}
 
-    fn from_str(text: &str) -> Result<NamedAddress, String> {
-        let (name, address) = text.split_once('=').ok_or("expected NAME=ADDRESS, e.g. master-1=10.0.0.1")?;
-        let invalid = names::dns1123_subdomain(name);
-        if !invalid.is_empty() {
-            return Err(format!("invalid name {name:?}: {}", invalid.join(", ")));
+impl FromStr for NamedAddress {
+    type Err = NamedAddressError;
+
+    fn from_str(text: &str) -> Result<NamedAddress, NamedAddressError> {
+        let (name, address) = text.split_once('=').ok_or(NamedAddressError::Syntax)?;
+        let reasons = names::dns1123_subdomain(name);
+        if !reasons.is_empty() {
+            return Err(NamedAddressError::Name(name.to_owned(), reasons));
         }
-        let address = resolve(address).map_err(|error| format!("{error:#}"))?;
+        let address = resolve(address).map_err(NamedAddressError::Address)?;
         Ok(NamedAddress { name: name.to_owned(), address })
     }
 }

@@ -22,7 +22,11 @@ pub fn display_name(member: &Member) -> String {
 
 /// Replaces the absolute path `data_dir` with a new cluster that has `member` as its only member, and renames the
 /// old directory. Returns a summary for the operator.
-pub async fn force_new_cluster(data_dir: &Path, member: &Member, state: &RestoredState) -> Result<String> {
+pub(crate) async fn force_new_cluster(
+    data_dir: &Path,
+    member: &Member,
+    state: &RestoredState,
+) -> Result<String> {
     let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
     let sibling = |suffix: &str| {
         let mut name = data_dir.file_name().unwrap_or_default().to_owned();
@@ -57,7 +61,7 @@ pub async fn force_new_cluster(data_dir: &Path, member: &Member, state: &Restore
 }
 
 /// Returns instructions for adding masters to the recovered cluster in `dir`. `others` are the names that it lost.
-pub fn next_steps(dir: &Path, others: impl IntoIterator<Item = String>) -> String {
+pub(crate) fn next_steps(dir: &Path, others: impl IntoIterator<Item = String>) -> String {
     let command = format!("xebec token create --master --print-join-command --dir {}", dir.display());
     let others: Vec<String> = others.into_iter().collect();
     let mut steps = format!(
@@ -74,7 +78,7 @@ pub fn next_steps(dir: &Path, others: impl IntoIterator<Item = String>) -> Strin
 }
 
 /// Replaces the data of all masters of a stopped `xebec up` cluster. The old data directories are renamed.
-pub async fn restore_local_cluster(state: &RestoredState, dir: &Path) -> Result<()> {
+pub(crate) async fn restore_local_cluster(state: &RestoredState, dir: &Path) -> Result<()> {
     let cluster_dir = ClusterDir::new(dir)?;
     let mut cluster = Cluster::read(&cluster_dir)?;
     let mut masters = Vec::new();

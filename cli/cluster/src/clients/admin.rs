@@ -7,11 +7,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use auth::JoinToken;
 use bytes::Bytes;
-use client::leader_election::{LEADER_PATH, Leader};
 use client::tls::{ClientTls, Trust};
 use client::transport::{get, request_once};
+use endpoints::leader::{LEADER_PATH, Leader};
+use endpoints::status::{STATUS_PATH, Status};
+use futures::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
 use jiff::Timestamp;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
@@ -103,47 +107,58 @@ impl Admin {
         self.send_within(request, REQUEST_TIMEOUT).await
     }
 
-    async fn send_within(&self, request: Request<Bytes>, timeout: Duration) -> Result<(StatusCode, Bytes)> {
-        let pending = async {
-            match &self.credentials {
-                Credentials::AdminCertificate(tls) => request_once(tls, None, request, RESPONSE_BYTES_MAX)
-                    .await
-                    .map_err(|error| anyhow!("{error}")),
-                Credentials::Kubeconfig(clients) => {
-                    let client =
-                        clients.iter().find(|(server, _)| server.authority() == request.uri().authority());
-                    client.context("the master has no known address")?.1.exchange(request).await
+    fn send_within(
+        &self,
+        request: Request<Bytes>,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<(StatusCode, Bytes)>> {
+        Box::pin(async move {
+            let pending = async {
+                match &self.credentials {
+                    Credentials::AdminCertificate(tls) => {
+                        request_once(tls, None, request, RESPONSE_BYTES_MAX)
+                            .await
+                            .map_err(|error| anyhow!("{error}"))
+                    }
+                    Credentials::Kubeconfig(clients) => {
+                        let client = clients
+                            .iter()
+                            .find(|(server, _)| server.authority() == request.uri().authority());
+                        client.context("the master has no known address")?.1.exchange(request).await
+                    }
                 }
-            }
-        };
-        tokio::time::timeout(timeout, Box::pin(pending)).await.context("request timed out")?
+            };
+            tokio::time::timeout(timeout, Box::pin(pending)).await.context("request timed out")?
+        })
     }
 
     /// Tries each master in order and returns the first response.
-    pub async fn request_any(
-        &self,
+    pub fn request_any<'a>(
+        &'a self,
         method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<(StatusCode, Value)> {
-        let mut last = anyhow!("the cluster has no masters");
-        for server in &self.servers {
-            let mut request = get(server, path)?;
-            *request.method_mut() = method.clone();
-            if let Some(body) = body {
-                request
-                    .headers_mut()
-                    .insert("content-type", http::HeaderValue::from_static("application/json"));
-                *request.body_mut() = serde_json::to_vec(body)?.into();
-            }
-            match self.send(request).await {
-                Ok((status, bytes)) => {
-                    return Ok((status, serde_json::from_slice(&bytes).unwrap_or(Value::Null)));
+        path: &'a str,
+        body: Option<&'a Value>,
+    ) -> BoxFuture<'a, Result<(StatusCode, Value)>> {
+        Box::pin(async move {
+            let mut last = anyhow!("the cluster has no masters");
+            for server in &self.servers {
+                let mut request = get(server, path)?;
+                *request.method_mut() = method.clone();
+                if let Some(body) = body {
+                    request
+                        .headers_mut()
+                        .insert("content-type", http::HeaderValue::from_static("application/json"));
+                    *request.body_mut() = serde_json::to_vec(body)?.into();
                 }
-                Err(error) => last = error,
+                match self.send(request).await {
+                    Ok((status, bytes)) => {
+                        return Ok((status, serde_json::from_slice(&bytes).unwrap_or(Value::Null)));
+                    }
+                    Err(error) => last = error,
+                }
             }
-        }
-        Err(last)
+            Err(last)
+        })
     }
 
     /// Polls `/readyz` of the master at `url` until it succeeds or the deadline passes.
@@ -190,30 +205,42 @@ impl Admin {
     }
 
     /// Returns the status of the master at `url` and of its store member.
-    pub async fn status(&self, url: &str) -> Result<Value> {
-        let (status, body) = self.send(get(&url.parse()?, "/xebec/v1/status")?).await?;
+    pub async fn status(&self, url: &str) -> Result<Status> {
+        let (status, body) = self.send(get(&url.parse()?, STATUS_PATH)?).await?;
         ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
         Ok(serde_json::from_slice(&body)?)
     }
 
     /// Returns the version of the master at `url`, such as `v1.36.0+xebec.0.2.0`.
-    pub async fn version(&self, url: &str) -> Result<Value> {
+    pub async fn version(&self, url: &str) -> Result<String> {
         let (_, body) = self.send(get(&url.parse()?, "/version")?).await?;
-        Ok(serde_json::from_slice::<Value>(&body)?["gitVersion"].take())
+        let info: Value = serde_json::from_slice(&body)?;
+        Ok(info["gitVersion"].as_str().context("the response has no gitVersion")?.to_owned())
     }
 
-    /// Posts JSON to the master at `url` and returns the body of a successful response.
-    pub async fn post(&self, url: &str, path: &str, body: Vec<u8>) -> Result<Bytes> {
-        let mut request = get(&url.parse()?, path)?;
-        *request.method_mut() = Method::POST;
-        request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/json"));
-        *request.body_mut() = body.into();
-        let (status, body) = self.send_within(request, WRITE_TIMEOUT).await?;
-        if !status.is_success() {
-            let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-            bail!("{status}: {}", error["message"].as_str().unwrap_or_default());
-        }
-        Ok(body)
+    /// Posts `request` to one of Xebec's endpoints on the master at `url`, and decodes a successful response.
+    pub async fn post_json<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        path: &str,
+        request: &impl Serialize,
+    ) -> Result<T> {
+        Ok(serde_json::from_slice(&self.post(url, path, serde_json::to_vec(request)?).await?)?)
+    }
+
+    fn post<'a>(&'a self, url: &'a str, path: &'a str, body: Vec<u8>) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            let mut request = get(&url.parse()?, path)?;
+            *request.method_mut() = Method::POST;
+            request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/json"));
+            *request.body_mut() = body.into();
+            let (status, body) = self.send_within(request, WRITE_TIMEOUT).await?;
+            if !status.is_success() {
+                let error: Value = serde_json::from_slice(&body).unwrap_or_default();
+                bail!("{status}: {}", error["message"].as_str().unwrap_or_default());
+            }
+            Ok(body)
+        })
     }
 
     /// Lists all Nodes through the master at `url`.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use ctl::Api;
+use futures::future::LocalBoxFuture;
 use http::Request;
 use http::header::ACCEPT;
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,13 @@ pub const RECOVERY_KEY_PATH: &str = "/xebec/v1/recovery-key";
 /// Responds with a [`BackupStatus`].
 pub const BACKUP_STATUS_PATH: &str = "/xebec/v1/backup-status";
 
+/// The response of [`SNAPSHOT_PATH`] to a client that does not download.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SnapshotStarted {
+    /// The log index that the snapshot will cover.
+    pub covers: u64,
+}
+
 /// The state of one master's scheduled backups.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -35,14 +43,16 @@ pub struct BackupStatus {
     pub newest: Option<String>,
 }
 
-async fn post(api: &Api, path: &str, accept: &str, body: String) -> Result<Bytes> {
-    let response = api.exchange(Request::post(path).header(ACCEPT, accept).body(body.into())?);
-    let (status, body) = tokio::time::timeout(TIMEOUT, response).await.context("request timed out")??;
-    if !status.is_success() {
-        let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-        bail!("POST {path} failed with {status}: {}", error["message"].as_str().unwrap_or_default());
-    }
-    Ok(body)
+fn post<'a>(api: &'a Api, path: &'a str, accept: &'a str, body: String) -> LocalBoxFuture<'a, Result<Bytes>> {
+    Box::pin(async move {
+        let response = api.exchange(Request::post(path).header(ACCEPT, accept).body(body.into())?);
+        let (status, body) = tokio::time::timeout(TIMEOUT, response).await.context("request timed out")??;
+        if !status.is_success() {
+            let error: Value = serde_json::from_slice(&body).unwrap_or_default();
+            bail!("POST {path} failed with {status}: {}", error["message"].as_str().unwrap_or_default());
+        }
+        Ok(body)
+    })
 }
 
 /// Downloads a backup that includes every acknowledged write.
@@ -52,8 +62,9 @@ pub async fn download(api: &Api) -> Result<Vec<u8>> {
 
 /// Makes a master write a Raft snapshot, and returns the log index that it will cover.
 pub(crate) async fn request_snapshot(api: &Api) -> Result<LogIndex> {
-    let response: Value = serde_json::from_slice(&post(api, SNAPSHOT_PATH, JSON, String::new()).await?)?;
-    response["covers"].as_u64().map(LogIndex).context("the snapshot response has no log index")
+    let started: SnapshotStarted =
+        serde_json::from_slice(&post(api, SNAPSHOT_PATH, JSON, String::new()).await?)?;
+    Ok(LogIndex(started.covers))
 }
 
 /// Makes `recipient` the one that later backups are encrypted to.

@@ -1,6 +1,7 @@
 //! The protocol of a master's certificates endpoint.
 
 use anyhow::{Context, Result};
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::bootstrap::host_certificates::CertificateStatus;
@@ -65,7 +66,8 @@ pub struct Report {
 }
 
 /// Sends `request` to the master at `url`.
-pub async fn call(admin: &Admin, url: &str, request: &Request) -> Result<Report> {
-    let response = admin.post(url, CERTIFICATES_PATH, serde_json::to_vec(request)?).await;
-    Ok(serde_json::from_slice(&response.with_context(|| url.to_owned())?)?)
+pub fn call<'a>(admin: &'a Admin, url: &'a str, request: &'a Request) -> BoxFuture<'a, Result<Report>> {
+    Box::pin(
+        async move { admin.post_json(url, CERTIFICATES_PATH, request).await.with_context(|| url.to_owned()) },
+    )
 }

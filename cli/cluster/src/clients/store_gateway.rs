@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use client::tls::{ClientTls, Trust};
+use futures::future::LocalBoxFuture;
 use http::header::AUTHORIZATION;
 use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Limited};
@@ -23,11 +24,17 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Downloads a snapshot from a running store, in the native format if `native` is set and in etcd's format
 /// otherwise.
-pub async fn snapshot(endpoints: &[String], credentials: &Credentials, native: bool) -> Result<Vec<u8>> {
-    let path = if native { "/v3/xebec/snapshot" } else { "/v3/maintenance/snapshot" };
-    let mut client = GatewayClient::connect(endpoints, credentials).await?;
-    let taken = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.snapshot(path)).await;
-    taken.with_context(|| format!("timed out downloading a snapshot from {}", client.server))?
+pub fn snapshot<'a>(
+    endpoints: &'a [String],
+    credentials: &'a Credentials,
+    native: bool,
+) -> LocalBoxFuture<'a, Result<Vec<u8>>> {
+    Box::pin(async move {
+        let path = if native { "/v3/xebec/snapshot" } else { "/v3/maintenance/snapshot" };
+        let mut client = GatewayClient::connect(endpoints, credentials).await?;
+        let taken = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.snapshot(path)).await;
+        taken.with_context(|| format!("timed out downloading a snapshot from {}", client.server))?
+    })
 }
 
 /// Decodes the chunk in one line of a snapshot stream.
@@ -58,16 +65,21 @@ pub struct GatewayClient {
 
 impl GatewayClient {
     /// Connects to the first endpoint that responds.
-    pub async fn connect(endpoints: &[String], credentials: &Credentials) -> Result<GatewayClient> {
-        let mut failures = Vec::new();
-        for server in endpoints {
-            match tokio::time::timeout(TIMEOUT, GatewayClient::connect_to(credentials, server)).await {
-                Ok(Ok(client)) => return Ok(client),
-                Ok(Err(error)) => failures.push(format!("{server}: {error:#}")),
-                Err(_) => failures.push(format!("{server}: connection timed out")),
+    pub fn connect<'a>(
+        endpoints: &'a [String],
+        credentials: &'a Credentials,
+    ) -> LocalBoxFuture<'a, Result<GatewayClient>> {
+        Box::pin(async move {
+            let mut failures = Vec::new();
+            for server in endpoints {
+                match tokio::time::timeout(TIMEOUT, GatewayClient::connect_to(credentials, server)).await {
+                    Ok(Ok(client)) => return Ok(client),
+                    Ok(Err(error)) => failures.push(format!("{server}: {error:#}")),
+                    Err(_) => failures.push(format!("{server}: connection timed out")),
+                }
             }
-        }
-        bail!("no endpoint is reachable: {}", failures.join("; "))
+            bail!("no endpoint is reachable: {}", failures.join("; "))
+        })
     }
 
     async fn connect_to(credentials: &Credentials, server: &str) -> Result<GatewayClient> {
@@ -119,20 +131,23 @@ impl GatewayClient {
     }
 
     /// Makes a unary call.
-    pub async fn call(&mut self, path: &str, request: &Value) -> Result<Value> {
-        let exchange = async {
-            let response = self.send(path, request).await?;
-            let code = response.status();
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            Ok::<_, anyhow::Error>((code, body.map_err(|error| anyhow!("{error}"))?.to_bytes()))
-        };
-        let (code, body) = tokio::time::timeout(TIMEOUT, exchange).await.context("request timed out")??;
-        let value: Value = serde_json::from_slice(&body).unwrap_or_default();
-        if code.is_success() {
-            return Ok(value);
-        }
-        let message = value["message"].as_str().map(str::to_owned);
-        bail!("{}", message.unwrap_or_else(|| format!("{code} {}", String::from_utf8_lossy(&body))))
+    pub fn call<'a>(&'a mut self, path: &'a str, request: &'a Value) -> LocalBoxFuture<'a, Result<Value>> {
+        Box::pin(async move {
+            let exchange = async {
+                let response = self.send(path, request).await?;
+                let code = response.status();
+                let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+                Ok::<_, anyhow::Error>((code, body.map_err(|error| anyhow!("{error}"))?.to_bytes()))
+            };
+            let (code, body) =
+                tokio::time::timeout(TIMEOUT, exchange).await.context("request timed out")??;
+            let value: Value = serde_json::from_slice(&body).unwrap_or_default();
+            if code.is_success() {
+                return Ok(value);
+            }
+            let message = value["message"].as_str().map(str::to_owned);
+            bail!("{}", message.unwrap_or_else(|| format!("{code} {}", String::from_utf8_lossy(&body))))
+        })
     }
 
     /// Sends a request and returns the response with its body unread.

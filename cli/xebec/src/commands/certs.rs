@@ -1,14 +1,13 @@
 //! `xebec certs`: checks and replaces the certificates and CAs. The upstream counterparts are `kubeadm certs` and
 //! `k3s certificate`.
 
-mod ca_rotation;
-
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use cluster::bootstrap::host_certificates::{CertificateStatus, HostCertificates};
+use cluster::clients::ca_rotation;
 use cluster::clients::certificates::{Request, call};
 use cluster::pki::ca_rotation::Rotation;
 use cluster::pki::x509;

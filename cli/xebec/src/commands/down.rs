@@ -1,10 +1,8 @@
 //! `xebec down`: stops a local cluster and optionally deletes its directory.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use clap::Args;
 use cluster::bootstrap::local_cluster::ClusterDir;
-use cluster::process::current_thread_runtime;
-use local::cleanup::{self, stop_supervisor};
 use serde_json::json;
 
 use crate::flags::cluster::LocalDirArgs;
@@ -30,19 +28,9 @@ pub(crate) fn run(down: &Down) -> Result<()> {
         let message = format!("{} does not exist: nothing to stop", cluster_dir.path().display());
         return down.output.print(&result("absent"), &message);
     }
-    ensure!(
-        cluster_dir.cluster().exists() || cluster_dir.supervisor().exists(),
-        "{} is not a cluster directory: cluster.json not found",
-        cluster_dir.path().display()
-    );
-    stop_supervisor(&cluster_dir)?;
-    // Clean up in case the supervisor was killed before it could.
-    let runtime = current_thread_runtime()?;
-    runtime.block_on(cleanup::clean(&cluster_dir))?;
+    local::down(&cluster_dir)?;
     if down.purge {
-        // The cleanup may have left a volume mounted, whose data is not the cluster's to delete.
-        kubelet::unmount_and_remove(cluster_dir.path())
-            .with_context(|| format!("failed to remove {}", cluster_dir.path().display()))?;
+        local::purge(&cluster_dir)?;
         ctl::cluster_dirs::remove_stale_records();
     }
     let state = if down.purge { "purged" } else { "stopped" };

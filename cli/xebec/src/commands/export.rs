@@ -2,16 +2,13 @@
 
 use std::io::{self, Write};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use clap::Args;
-use cluster::backup::backup_file::{BackupFile, Contents, ReadOptions};
+use cluster::backup::backup_file::{BackupFile, ReadOptions};
 use cluster::backup::cluster_keys::pki_of;
 use cluster::backup::location::Location;
 use cluster::flags::backup::RecoveryKeyArgs;
-use cluster::pki::encryption_keys;
-use registry::migration::{self, Layout};
-use store::KeyValue;
-use store::backup::{Format, REVISION_BUMP};
+use cluster::migration;
 
 use crate::flags::cluster::ClusterArgs;
 use crate::output::format::OutputArgs;
@@ -43,21 +40,7 @@ pub(crate) async fn run(export: &Export) -> Result<()> {
         Some(backup) => BackupFile::read_newest(backup, &options).await?,
         None => export.cluster.backup(&options).await?,
     };
-    ensure!(file.layout() == Some(Layout::Xebec), "this is not a backup of an Xebec cluster");
-    let Contents { backup, keys, .. } = file.into_contents().context("nothing was exported")?;
-    let keyring = match (keys, &options.pki) {
-        (Some(keys), _) => encryption_keys::load_from(|name| keys.text(name))?,
-        (None, Some(pki)) => encryption_keys::load(pki)?,
-        (None, None) => Default::default(),
-    };
-    let kvs = backup.key_values();
-    let plain = kvs.iter().map(|kv| Ok(KeyValue { value: keyring.decrypt(kv)?, ..kv.clone() }));
-    let plain: Result<Vec<_>> = plain.collect();
-    let plain = plain
-        .context("nothing was exported: pass --recovery-key-file, or run this on a master with --dir")?;
-    let mut converted = migration::export(&plain);
-    let state = backup.with_key_values(std::mem::take(&mut converted.kvs)).restore(REVISION_BUMP)?;
-    let written = BackupFile::parse(state.encode(Format::Etcd).await?, &ReadOptions::default())?;
+    let (written, converted) = migration::export(file, options.pki.as_deref()).await?;
     let text = written.write(&export.file).await? + "\n" + &migration_report::render("exported", &converted);
     let mut value = migration_report::to_value(&converted);
     value["snapshot"] = written.to_value(&export.file);

@@ -6,20 +6,17 @@
 //! run with `--output` on each and pass the files to `--from` on one of them.
 
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::{ArgGroup, Args};
-use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
-use cluster::bootstrap::master_config::MasterConfig;
-use cluster::bootstrap::multi_host;
-use cluster::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
+use cluster::bootstrap::recovery::{LocalSurvivors, Options, data_dirs};
+use cluster::bootstrap::restore::display_name;
 use cluster::files;
 use ctl::terminal::Escaping;
 use serde_json::json;
-use store::Member;
-use store::backup::{REVISION_BUMP, RestoredState};
-use store::recovery::{self, Inspection, Plan, Survivor};
+use store::backup::REVISION_BUMP;
+use store::recovery::{self, Survivor};
 
 use crate::output::format::{OutputArgs, Structured};
 
@@ -79,24 +76,20 @@ impl Recover {
         } else {
             Box::new(Escaping(io::stdout()))
         };
-        let data_dirs = self.data_dirs()?;
+        let data_dirs = match &self.dir {
+            Some(dir) => data_dirs(dir)?,
+            None => self.data_dir.clone(),
+        };
         ensure!(
             !data_dirs.is_empty() || !self.from.is_empty(),
             "no survivors specified; use --dir or --data-dir for those on this host, and --from for those on \
              other hosts"
         );
-        let mut local = Vec::new();
-        for data_dir in data_dirs {
-            match recovery::inspect(&data_dir).await {
-                Ok(inspection) => local.push((data_dir, inspection)),
-                Err(error @ store::Error::DataDirInUse(_)) => bail!("{error}; stop the survivors first"),
-                // An unreadable directory is not fatal; that member is just not a survivor.
-                Err(error) => {
-                    writeln!(out, "skipping {}: {:#}", data_dir.display(), anyhow::Error::new(error))?
-                }
-            }
+        let local = LocalSurvivors::inspect(data_dirs).await?;
+        for (data_dir, error) in &local.skipped {
+            writeln!(out, "skipping {}: {error:#}", data_dir.display())?;
         }
-        let mut survivors: Vec<Survivor> = local.iter().map(|(_, local)| local.survivor.clone()).collect();
+        let mut survivors = local.summaries();
         if let Some(output) = &self.output {
             files::write_json(output, &survivors)?;
             writeln!(out, "{}: {} survivors on this host", output.display(), survivors.len())?;
@@ -131,57 +124,12 @@ impl Recover {
             )?;
             return output.print(&result, "");
         }
-        self.check_lost(&plan)?;
-        ensure!(
-            plan.best < local.len(),
-            "the best survivor is {}, whose data directory is on another host; run this command there, with \
-             --data-dir for its directory and --from for the other survivors",
-            best.name()
-        );
-        let (data_dir, chosen) = local.swap_remove(plan.best);
-        let state = chosen.state.latest().restore(self.bump_revision)?;
-        match &self.dir {
-            Some(dir) if ClusterDir::new(dir)?.cluster().exists() => {
-                // Release the locks, because the restore locks every data directory itself.
-                drop((chosen, local));
-                restore::restore_local_cluster(&state, dir).await?;
-                writeln!(out, "recovered all masters at revision {}; start the cluster", state.revision())?;
-            }
-            _ => recover_member(&mut out, &data_dir, chosen, &state).await?,
-        }
-        result["startRevision"] = json!(state.revision().0);
+        let options =
+            Options { dir: self.dir.as_deref(), lost: &self.lost, bump_revision: self.bump_revision };
+        let (revision, summary) = local.recover(best, &plan, &options).await?;
+        writeln!(out, "{summary}")?;
+        result["startRevision"] = json!(revision.0);
         output.print(&result, "")
-    }
-
-    /// Returns the data directories on this host.
-    fn data_dirs(&self) -> Result<Vec<PathBuf>> {
-        let Some(dir) = &self.dir else { return Ok(self.data_dir.clone()) };
-        let cluster_dir = ClusterDir::new(dir)?;
-        if !cluster_dir.cluster().exists() {
-            return Ok(vec![multi_host::data_dir(cluster_dir.path())]);
-        }
-        let cluster: Cluster = files::read_json(&cluster_dir.cluster())?;
-        Ok(cluster.masters.iter().map(|master| cluster_dir.master(&master.name).join("data")).collect())
-    }
-
-    /// Checks that `--lost` names exactly the missing voters. Only the operator can know that they are gone.
-    fn check_lost(&self, plan: &Plan) -> Result<()> {
-        let names = |lost: &str, member: &Member| lost == member.name || lost == format!("{:x}", member.id.0);
-        for member in &plan.lost {
-            ensure!(
-                self.lost.iter().any(|lost| names(lost, member)),
-                "{0} is not among the survivors, and would cause a split brain if it is still running; pass \
-                 --lost {0} if it is permanently lost, or include its data directory",
-                display_name(member)
-            );
-        }
-        for lost in &self.lost {
-            ensure!(
-                plan.lost.iter().any(|member| names(lost, member)),
-                "--lost {lost}: there is no such voter, or it is among the survivors"
-            );
-        }
-        Ok(())
     }
 }
 
@@ -204,38 +152,6 @@ fn write_table(out: &mut impl Write, survivors: &[Survivor]) -> Result<()> {
         let cells =
             row.iter().enumerate().map(|(column, cell)| format!("{cell:<width$}", width = width(column)));
         writeln!(out, "{}", cells.collect::<Vec<_>>().join("  ").trim_end())?;
-    }
-    Ok(())
-}
-
-/// Makes the chosen survivor the only member of a new cluster and prints the next steps.
-async fn recover_member(
-    out: &mut impl Write,
-    data_dir: &Path,
-    chosen: Inspection,
-    state: &RestoredState,
-) -> Result<()> {
-    let data_dir = std::path::absolute(data_dir)?;
-    ensure!(
-        files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).is_err(),
-        "{} belongs to a master of `xebec up`; use --dir with the cluster directory",
-        data_dir.display()
-    );
-    let survivor = &chosen.survivor;
-    let member = survivor.members.iter().find(|member| member.id == survivor.member);
-    let member =
-        member.with_context(|| format!("{} is no longer a member of its cluster", survivor.name()))?;
-    let summary = force_new_cluster(&data_dir, member, state).await?;
-    match multi_host::dir_of(&data_dir) {
-        Some(dir) => {
-            let others = survivor.members.iter().filter(|member| member.id != survivor.member);
-            writeln!(out, "{summary}; start it as before\n{}", next_steps(dir, others.map(display_name)))?;
-        }
-        None => writeln!(
-            out,
-            "{summary}; start it with its previous flags, then add the other members with empty data directories \
-             (member add, --initial-cluster-state existing)"
-        )?,
     }
     Ok(())
 }

@@ -1,28 +1,17 @@
 //! `xebec token`: manages join tokens. The upstream counterpart is `kubeadm token`.
 
-use anyhow::{Context, Result, bail, ensure};
-use auth::JoinToken;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use anyhow::Result;
 use clap::{Args, Subcommand};
-use cluster::bootstrap::master_join::{MASTER_TOKENS_PATH, TokenInfo, TokenRequest};
 use cluster::clients::admin::{Admin, Masters};
-use cluster::clients::certificates::{Bundle, CERTIFICATES_PATH};
-use cluster::files;
+use cluster::clients::tokens::{self, Role};
 use cluster::flags::duration::signed_duration;
-use cluster::pki::join_token::generate;
 use cluster::process::current_thread_runtime;
-use http::{Method, StatusCode};
 use jiff::{SignedDuration, Timestamp};
-use master::master_tokens;
 use serde_json::{Value, json};
 
 use crate::flags::cluster::ClusterArgs;
 use crate::output::format::OutputArgs;
 use crate::output::table;
-
-const SECRETS_PATH: &str = "/api/v1/namespaces/kube-system/secrets";
-const WORKER_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 /// Manage the tokens with which workers and masters join.
 #[derive(Subcommand, Debug)]
@@ -87,32 +76,10 @@ pub(crate) fn run(command: &TokenCommand) -> Result<()> {
     output.print(&value, &text)
 }
 
-/// Returns the CA bundle, whose first certificate a token pins.
-async fn ca_bundle(masters: &Masters, admin: &Admin) -> Result<String> {
-    if masters.remote.is_none() {
-        return files::read_to_string(&masters.pki.join("ca.crt"));
-    }
-    let (status, response) = admin.request_any(Method::GET, CERTIFICATES_PATH, None).await?;
-    ensure!(status.is_success(), "failed to read the cluster CA: {}", response["message"]);
-    Ok(serde_json::from_value::<Bundle>(response)?.ca)
-}
-
 async fn create(masters: &Masters, options: &Create) -> Result<(Value, String)> {
-    let admin = masters.admin()?;
-    let token = generate(&ca_bundle(masters, &admin).await?)?;
-    if options.master {
-        let ttl_seconds = options.ttl.unwrap_or(master_tokens::DEFAULT_TTL).as_secs();
-        let request =
-            TokenRequest::Create { token: token.parse::<JoinToken>()?.token.to_string(), ttl_seconds };
-        call(&admin, &request).await?;
-    } else {
-        let expiration = match options.ttl.unwrap_or(WORKER_TTL) {
-            SignedDuration::ZERO => None,
-            ttl if ttl.is_negative() => bail!("--ttl {ttl} must not be negative"),
-            ttl => Some(Timestamp::now().checked_add(ttl).context("--ttl is too long")?),
-        };
-        admin.store_join_token(&token, expiration).await.context("failed to store the token")?;
-    }
+    let token =
+        tokens::create(masters, if options.master { Role::Master } else { Role::Workers }, options.ttl)
+            .await?;
     let urls: Vec<&str> =
         masters.urls.iter().map(|(_, url)| url.as_str()).filter(|url| !url.is_empty()).collect();
     let role = if options.master { "master" } else { "worker" };
@@ -121,51 +88,25 @@ async fn create(masters: &Masters, options: &Create) -> Result<(Value, String)> 
     Ok((value, if options.print_join_command { command } else { token }))
 }
 
-/// Sends a request for master tokens and returns those that existed before it.
-async fn call(admin: &Admin, request: &TokenRequest) -> Result<Vec<TokenInfo>> {
-    let request = serde_json::to_value(request)?;
-    let (status, response) = admin.request_any(Method::POST, MASTER_TOKENS_PATH, Some(&request)).await?;
-    ensure!(status.is_success(), "{}", response["message"].as_str().unwrap_or(status.as_str()));
-    Ok(serde_json::from_value(response)?)
-}
-
 async fn list(admin: &Admin) -> Result<(Value, String)> {
-    let (now, mut tokens) = (Timestamp::now(), Vec::new());
-    let mut row = |id: String, role: &str, expiration: Option<Timestamp>, used_by: Option<String>| {
-        tokens.push(json!({"id": id, "joins": role, "expires": expiration, "usedBy": used_by}));
-        let state = if expiration.is_some_and(|at| at <= now) { "expired" } else { "valid" };
-        let state = used_by.map_or_else(|| state.to_owned(), |master| format!("used by {master}"));
-        [id, role.to_owned(), expiration.map_or_else(|| "never".to_owned(), |at| format!("{at:.0}")), state]
-    };
+    let tokens = tokens::list(admin).await?;
+    let now = Timestamp::now();
     let mut rows = vec![["ID", "JOINS", "EXPIRES", "STATE"].map(str::to_owned)];
-    for token in call(admin, &TokenRequest::List).await? {
-        rows.push(row(token.id, "master", Some(token.expiration), token.used_by));
-    }
-    let path = format!("{SECRETS_PATH}?fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken");
-    let (status, secrets) = admin.request_any(Method::GET, &path, None).await?;
-    ensure!(status.is_success(), "failed to list the tokens: {}", secrets["message"]);
-    for secret in secrets["items"].as_array().into_iter().flatten() {
-        let field = |key: &str| String::from_utf8(STANDARD.decode(secret["data"][key].as_str()?).ok()?).ok();
-        let expiration = field("expiration").and_then(|at| at.parse().ok());
-        rows.push(row(field("token-id").unwrap_or_default(), "workers", expiration, None));
+    for token in &tokens {
+        let joins = if token.joins == Role::Master { "master" } else { "workers" };
+        let expires = token.expires.map_or_else(|| "never".to_owned(), |at| format!("{at:.0}"));
+        let state = match (&token.used_by, token.expires) {
+            (Some(master), _) => format!("used by {master}"),
+            (None, Some(at)) if at <= now => "expired".to_owned(),
+            (None, _) => "valid".to_owned(),
+        };
+        rows.push([token.id.clone(), joins.to_owned(), expires, state]);
     }
     Ok((json!({"tokens": tokens}), table::lines(&rows).join("\n")))
 }
 
 async fn delete(admin: &Admin, token: &str) -> Result<(Value, String)> {
-    let id = match token.parse::<JoinToken>() {
-        Ok(token) => token.token.id,
-        Err(_) => token.split('.').next().unwrap_or_default().to_owned(),
-    };
-    let not_found = || format!("token {id:?} not found; run `xebec token list` for the IDs");
-    ensure!(id.bytes().all(|byte| byte.is_ascii_alphanumeric()), not_found());
-    let masters = call(admin, &TokenRequest::Delete { id: id.clone() }).await?;
-    if masters.iter().all(|token| token.id != id) {
-        let path = format!("{SECRETS_PATH}/bootstrap-token-{id}");
-        let (status, response) = admin.request_any(Method::DELETE, &path, None).await?;
-        ensure!(status != StatusCode::NOT_FOUND, not_found());
-        ensure!(status.is_success(), "failed to delete the token: {}", response["message"]);
-    }
+    let id = tokens::delete(admin, token).await?;
     Ok((json!({"deleted": id}), format!("token {id} deleted")))
 }
 

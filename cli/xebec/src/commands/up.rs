@@ -7,32 +7,21 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use clap::Args;
-use cluster::backup::recovery_key::{self, Recipient, RecoveryKey};
-use cluster::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
-use cluster::files;
+use cluster::backup::recovery_key::{Recipient, RecoveryKey};
+use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
 use cluster::flags::components::ComponentArgs;
 use cluster::flags::networking::NetworkingArgs;
 use cluster::flags::node_monitor::NodeMonitorArgs;
-use cluster::process::current_thread_runtime;
 use component_base::host::Host;
-use local::cleanup;
-use local::host_network::{free_number, wait_for_claim};
-use local::lifecycle::{lock, run_cluster};
-use local::processes::Process;
-use local::progress::Progress;
+use local::Progress;
 use master::LimitArgs;
-use nix::unistd::Uid;
 use serde_json::{Value, json};
 
 use crate::flags::cluster::LocalDirArgs;
 use crate::output::format::{OutputArgs, Structured};
 use crate::settings;
-
-/// The smallest number of masters that tolerates one failure.
-const DEFAULT_MASTERS: u8 = 3;
-const MASTER_GRACE: Duration = Duration::from_secs(10);
 
 /// Start a local cluster and wait until it is ready.
 ///
@@ -94,7 +83,7 @@ pub(crate) fn run(up: &Up) -> Result<()> {
     if up.detach && up.supervisor.is_none() {
         return detach(up, cluster_dir);
     }
-    current_thread_runtime()?.block_on(supervise(up, cluster_dir))
+    supervise(up, cluster_dir)
 }
 
 /// Reruns this command in a new process group and relays its output until the cluster is ready.
@@ -169,119 +158,22 @@ fn warn_about_ignored_settings(progress: &Progress) {
     }
 }
 
-async fn supervise(up: &Up, cluster_dir: ClusterDir) -> Result<()> {
+fn supervise(up: &Up, cluster_dir: ClusterDir) -> Result<()> {
     let progress = Progress::start();
     warn_about_ignored_settings(&progress);
-    let _lock = lock(&cluster_dir)?;
-    let _ = fs::remove_file(cluster_dir.ready());
-    cleanup::clean(&cluster_dir).await.context("failed to clean up after a previous run")?;
-    let cluster = load_or_create_cluster(up, &cluster_dir, &progress)?;
-    ensure!(
-        wait_for_claim(cluster.number).await,
-        "another running cluster uses the addresses of this one, such as {}; stop it with `xebec down --dir DIR` first",
-        cluster.masters.first().map(Master::url).unwrap_or_default()
-    );
-    let masters = cluster.masters.iter().map(|master| master_process(up, &cluster_dir, master)).collect();
-    let on_ready = || print_next_steps(&cluster_dir, &up.kubectl, &progress);
-    run_cluster(&cluster_dir, &cluster, masters, &progress, on_ready).await
-}
-
-/// Loads the cluster configuration and checks it against the flags, or creates it for a new cluster.
-fn load_or_create_cluster(up: &Up, cluster_dir: &ClusterDir, progress: &Progress) -> Result<Cluster> {
-    let root = Uid::effective().is_root();
-    if !root && up.workers.is_none() {
-        progress.report("not running as root: starting masters only, because workers require root");
-    }
-    if !cluster_dir.cluster().exists() {
-        let workers = up.workers.unwrap_or(u8::from(root));
-        let number = free_number(cluster_dir)?;
-        let id = hex::encode(rand::random::<[u8; 8]>());
-        let networking = up.networking.for_cluster(number)?;
-        let masters = up.masters.unwrap_or(DEFAULT_MASTERS);
-        let mut cluster = Cluster::new(id, number, masters, workers, networking, root)?;
-        apply_component_flags(up, &mut cluster)?;
-        if up.isolate_masters {
-            cluster.isolate_masters()?;
-        }
-        cluster
-            .masters
-            .iter()
-            .try_for_each(|master| store::allow_bootstrap(&cluster_dir.master(&master.name)))?;
-        match up.recovery_public_key {
-            Some(recipient) => recipient.write_initial(&cluster_dir.pki())?,
-            None => recovery_key::create(&cluster_dir.pki())?.show()?,
-        }
-        files::write_json(&cluster_dir.cluster(), &cluster)?;
-        progress.report(format!("new cluster {} in {}", cluster.id, cluster_dir.path().display()));
-        return Ok(cluster);
-    }
-    let mut cluster: Cluster = files::read_json(&cluster_dir.cluster())?;
-    ensure!(
-        up.masters.is_none_or(|masters| usize::from(masters) == cluster.masters.len()),
-        "{} contains a cluster with {} masters, and that number cannot be changed; omit --masters or choose \
-         another --dir",
-        cluster_dir.path().display(),
-        cluster.masters.len()
-    );
-    ensure!(
-        up.networking.matches(&cluster.networking),
-        "{} contains a cluster with different network settings ({}, {}, {}); pass the same flags or choose \
-         another --dir",
-        cluster_dir.path().display(),
-        cluster.networking.service_cidr,
-        cluster.networking.pod_cidr,
-        cluster.networking.cluster_domain
-    );
-    ensure!(
-        root || !cluster.bridged,
-        "the cluster in {} was created by root and must be started as root",
-        cluster_dir.path().display()
-    );
-    let saved = cluster.clone();
-    apply_component_flags(up, &mut cluster)?;
-    if let Some(workers) = up.workers {
-        cluster.set_workers(workers)?;
-    }
-    if cluster != saved {
-        files::write_json(&cluster_dir.cluster(), &cluster)?;
-    }
-    progress.report(format!("resuming cluster {} in {}", cluster.id, cluster_dir.path().display()));
-    Ok(cluster)
-}
-
-fn apply_component_flags(up: &Up, cluster: &mut Cluster) -> Result<()> {
-    let components = up.components.apply(cluster.components(), &cluster.networking, cluster.virtual_ip())?;
-    if components != cluster.components() {
-        cluster.saved_components = Some(components);
-    }
-    Ok(())
-}
-
-/// Returns the process of one master, forwarding the flags of `xebec up` that apply to it.
-fn master_process(up: &Up, cluster_dir: &ClusterDir, master: &Master) -> Process {
-    let dir = cluster_dir.master(&master.name);
-    let config = dir.join("config.json").display().to_string();
-    let mut args = vec!["master".to_owned(), "--config".to_owned(), config];
-    if let Some(netns) = &master.netns {
-        args.extend(["--netns".to_owned(), netns.clone()]);
-    }
-    if up.etcd {
-        args.push("--etcd".to_owned());
-    }
-    let grace = format!("{}ms", up.nodes.node_monitor_grace_period.as_millis());
-    args.extend(["--node-monitor-grace-period".to_owned(), grace]);
-    args.extend(up.limits.to_args());
-    if up.audit_log {
-        let path = cluster_dir.logs().join(format!("audit-{}.log", master.name));
-        args.extend(["--audit-log-path".to_owned(), path.display().to_string()]);
-    }
-    Process {
-        name: master.name.clone(),
-        args,
-        log: cluster_dir.logs().join(format!("{}.log", master.name)),
-        pid_file: dir.join("pid"),
-        grace: MASTER_GRACE,
-    }
+    let config = local::Config {
+        masters: up.masters,
+        workers: up.workers,
+        audit_log: up.audit_log,
+        etcd: up.etcd,
+        isolate_masters: up.isolate_masters,
+        recovery_public_key: up.recovery_public_key,
+        node_monitor_grace_period: up.nodes.node_monitor_grace_period,
+        networking: up.networking.clone(),
+        components: up.components.clone(),
+        master_args: up.limits.to_args(),
+    };
+    local::up(&config, &cluster_dir, &progress, &|| print_next_steps(&cluster_dir, &up.kubectl, &progress))
 }
 
 fn print_next_steps(cluster_dir: &ClusterDir, kubectl: &Path, progress: &Progress) {

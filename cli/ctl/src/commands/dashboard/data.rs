@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use endpoints::leader::{LEADER_PATH, Leader};
+use endpoints::status::Status;
 use futures::future::join_all;
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::api::{Api, items, text};
+use crate::api::{Api, items};
 use crate::discovery::Resource;
 use crate::error::status;
 use crate::feed::{self, Feed};
-use crate::masters::{self, Masters, STATUS_PATH};
+use crate::masters::{self, Masters};
 use crate::point_in_time::PointInTime;
 use crate::printers::{diff, title};
 
@@ -71,37 +74,59 @@ impl Cluster {
 
     async fn overview(&self) -> Value {
         let masters = self.masters.borrow().clone();
-        let probes = masters.iter().map(async |(name, api)| {
-            let mut member =
-                probe(api.as_ref()).await.unwrap_or_else(|error| json!({"error": format!("{error:#}")}));
+        let probes = join_all(masters.values().map(|api| probe(api.as_ref()))).await;
+        let mut members = Vec::new();
+        let mut reachable = Vec::new();
+        for ((name, api), outcome) in masters.iter().zip(probes) {
+            let mut member = match outcome {
+                Ok(probe) => {
+                    let member = json!(probe);
+                    reachable.push((api, probe));
+                    member
+                }
+                Err(error) => json!({"error": format!("{error:#}")}),
+            };
             member["name"] = json!(name);
             member["url"] = json!(api.as_ref().map(Api::server));
-            member
-        });
-        let members = join_all(probes).await;
-        // Only the holder's own word counts: other masters keep naming a leader after it has died.
-        let rank = |member: &&Value| {
-            (member["lease"]["self"] == true, member["term"].as_u64(), member["revision"].as_u64())
-        };
-        let best = members.iter().filter(|member| member["error"].is_null()).max_by_key(rank);
-        let reader = best.and_then(|best| masters.get(text(&best["name"]))?.clone());
-        self.reader.replace(reader.unwrap_or_else(|| self.entry.clone()));
-        if let Some(known) = best.map(masters::members).filter(|known| !known.is_empty()) {
-            self.set_members(known);
+            members.push(member);
         }
-        json!({"members": members, "lease": best.map(|best| &best["lease"]).filter(|lease| lease["self"] == true)})
+        let best = reachable.iter().max_by_key(|(_, probe)| {
+            (probe.own_lease().is_some(), probe.status.replica.term, probe.status.replica.revision)
+        });
+        let reader = best.and_then(|(api, _)| api.as_ref());
+        self.reader.replace(reader.unwrap_or(&self.entry).clone());
+        if let Some((_, probe)) = best
+            && !probe.status.members.is_empty()
+        {
+            self.set_members(masters::members(&probe.status));
+        }
+        json!({"members": members, "lease": best.and_then(|(_, probe)| probe.own_lease())})
     }
 }
 
-async fn probe(api: Option<&Api>) -> Result<Value> {
+/// What one master reports.
+#[derive(Serialize)]
+struct Probe {
+    #[serde(flatten)]
+    status: Status,
+    lease: Option<Leader>,
+}
+
+impl Probe {
+    /// Only the holder's own word counts: other masters keep naming a leader after it has died.
+    fn own_lease(&self) -> Option<&Leader> {
+        self.lease.as_ref().filter(|lease| lease.is_self)
+    }
+}
+
+async fn probe(api: Option<&Api>) -> Result<Probe> {
     let api = api.context("it is still joining")?;
     let both = async {
-        anyhow::Ok((api.get(STATUS_PATH).await?, api.get(client::leader_election::LEADER_PATH).await))
+        let status = masters::get_status(api).await?;
+        let lease = api.get(LEADER_PATH).await.ok().map(serde_json::from_value).transpose()?;
+        anyhow::Ok(Probe { status, lease })
     };
-    let (mut status, lease) =
-        timeout(PROBE_TIMEOUT, both).await.map_err(|_| anyhow!("no response in time"))??;
-    status["lease"] = lease.unwrap_or_default();
-    Ok(status)
+    timeout(PROBE_TIMEOUT, both).await.map_err(|_| anyhow!("no response in time"))?
 }
 
 async fn nodes(api: &Api) -> Result<Value> {

@@ -1,28 +1,20 @@
 //! `xebec snapshot restore`: creates a new cluster from a backup.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use apimachinery::GroupResource;
 use clap::Args;
 use cluster::backup::backup_file::{BackupFile, Contents, ReadOptions};
-use cluster::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
+use cluster::backup::cluster_keys::pki_of;
 use cluster::backup::location::Location;
-use cluster::backup::restore::{NewClusterDir, install};
-use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
-use cluster::bootstrap::local_provisioning;
-use cluster::files;
+use cluster::backup::restore::restore_cluster;
 use cluster::flags::backup::RecoveryKeyArgs;
-use cluster::pki::encryption_keys;
 use ctl::cluster_dirs;
 use etcdmain::StoreArgs;
-use master::master_tokens;
-use registry::keys;
 use registry::migration::Layout;
 use serde_json::json;
 use store::Revision;
 use store::backup::{Backup, REVISION_BUMP, State};
-use time::OffsetDateTime;
 
 use crate::flags::point_in_time::{self, PointInTime};
 use crate::output::format::OutputArgs;
@@ -71,18 +63,6 @@ async fn read_at(file: &Location, history: Option<State>, at: PointInTime) -> Re
     Ok((revision, backup.with_context(|| format!("{file} does not contain revision {revision}"))?))
 }
 
-/// Recreates the configuration of an `xebec up` cluster. Its workers lost their credentials with the directory, and
-/// can join again only once their Nodes are gone.
-fn provision_local_cluster(cluster_dir: &ClusterDir, backup: &mut Backup) -> Result<()> {
-    let cluster = Cluster::read(cluster_dir)?;
-    local_provisioning::prepare(cluster_dir, &cluster, OffsetDateTime::now_utc())?;
-    let nodes = GroupResource::new("", "nodes");
-    backup.retain(|kv| {
-        cluster.workers.iter().all(|worker| kv.key != keys::object_key(&nodes, "", &worker.name))
-    });
-    Ok(())
-}
-
 impl Restore {
     pub(super) async fn run(&self) -> Result<()> {
         let (name, dir) = (&self.file, cluster_dirs::local_or_host(self.dir.as_deref()));
@@ -111,8 +91,14 @@ impl Restore {
             }
         };
         let count = backup.key_count();
+        if self.dir.is_none() && layout == Some(Layout::Xebec) {
+            cluster_dirs::announce(&dir);
+        }
+        let member = Some(self.member.name.as_str()).filter(|name| *name != "default");
         let (start, summary) = match (layout, &self.dir, &self.member.data_dir) {
-            (Some(Layout::Xebec), ..) => self.restore_cluster(backup, &dir, keys, key_id).await?,
+            (Some(Layout::Xebec), ..) => {
+                restore_cluster(backup, &dir, keys, key_id, member, self.bump_revision).await?
+            }
             (Some(Layout::Upstream), _, None) => bail!(
                 "{name} was written by kube-apiserver; use `xebec import` to make it an Xebec cluster, or \
                  --data-dir to restore it into `xebec store` for kube-apiserver"
@@ -132,67 +118,5 @@ impl Restore {
             &json!({"keys": count, "revision": revision.0, "startRevision": start.0, "summary": summary.trim_end()}),
             &format!("{summary}restored {count} keys of revision {revision}; the cluster starts at revision {start}"),
         )
-    }
-
-    async fn restore_cluster(
-        &self,
-        mut backup: Backup,
-        dir: &Path,
-        keys: Option<ClusterKeys>,
-        key_id: Option<String>,
-    ) -> Result<(Revision, String)> {
-        if self.dir.is_none() {
-            cluster_dirs::announce(dir);
-        }
-        // A master token works once, and may have been used since the backup.
-        backup.retain(|kv| !kv.key.starts_with(master_tokens::PREFIX.as_bytes()));
-        let mut created = None;
-        if !is_cluster_dir(dir) {
-            let keys = keys.as_ref().with_context(|| match key_id {
-                Some(id) => format!(
-                    "{} has no cluster; pass recovery key {id} with --recovery-key-file, or choose another --dir",
-                    dir.display()
-                ),
-                None => format!(
-                    "{} is not a cluster or master directory, and the backup contains no keys; copy the cluster's \
-                     `cluster` directory there, or choose another --dir",
-                    dir.display()
-                ),
-            })?;
-            created = Some(NewClusterDir::claim(dir)?);
-            keys.write(dir)?;
-            let cluster_dir = ClusterDir::new(dir)?;
-            if cluster_dir.cluster().exists() {
-                provision_local_cluster(&cluster_dir, &mut backup)?;
-            }
-        }
-        let pki = pki_of(dir)?;
-        let mut keyring = encryption_keys::load(&pki)?;
-        let mut missing = Vec::new();
-        if let Some(keys) = keys {
-            ensure!(
-                keys.text("peer-ca.key") == Some(&files::read_to_string(&pki.join("peer-ca.key"))?),
-                "{} has other CAs than the backup; choose an empty --dir, or keep them: add the backup's root keys to \
-                 `encryption-keys`, and omit the recovery key",
-                dir.display()
-            );
-            missing = encryption_keys::load_from(|name| keys.text(name))?.roots;
-            missing.retain(|root| keyring.roots.iter().all(|known| known.id() != root.id()));
-            keyring.roots.extend(missing.clone());
-        }
-        backup.key_values().iter().try_for_each(|kv| keyring.verify(kv)).with_context(|| {
-            format!(
-                "nothing was restored: the keys in {} do not fit the backup; pass the recovery key",
-                pki.display()
-            )
-        })?;
-        missing.into_iter().try_for_each(|root| encryption_keys::add(&pki, root))?;
-        let name = Some(self.member.name.as_str()).filter(|name| *name != "default");
-        let installed = install(backup, dir, name, self.bump_revision).await?;
-        created.into_iter().for_each(NewClusterDir::keep);
-        if ClusterDir::new(dir)?.cluster().exists() {
-            cluster_dirs::record(dir);
-        }
-        Ok(installed)
     }
 }

@@ -4,13 +4,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster::clients::admin::{Admin, Masters};
-use cluster::clients::certificates::{PROBES_MAX, Report, Request, call};
-use cluster::pki::ca_rotation::{self, Phase};
-use cluster::pki::x509::{self, CertKeyPair};
+use futures::future::LocalBoxFuture;
 use http::Method;
 use serde_json::Value;
 use time::OffsetDateTime;
+
+use crate::clients::admin::{Admin, Masters};
+use crate::clients::certificates::{PROBES_MAX, Report, Request, call};
+use crate::pki::ca_rotation::{self, Phase};
+use crate::pki::x509::{self, CertKeyPair};
 
 /// The time that nodes are given to renew their certificates.
 const NODES_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,61 +46,65 @@ fn switched(reports: &[Report]) -> Option<String> {
 }
 
 /// Makes all masters sign with new CAs, and returns the fingerprint of the new API CA.
-pub(super) async fn start(masters: &Masters, own: Option<CertKeyPair>) -> Result<String> {
-    let admin = masters.admin()?;
-    let id = match switched(&on_all(&admin, masters, &Request::Status).await?) {
-        Some(id) => {
-            ensure!(
-                own.map(|own| x509::fingerprint(&own.cert)).transpose()?.is_none_or(|own| own == id),
-                "a rotation to another CA is in progress; run `xebec certs rotate --finish` first"
-            );
-            tracing::info!("continuing the CA rotation that is in progress");
-            id
-        }
-        None => {
-            let cas = ca_rotation::generate(own, OffsetDateTime::now_utc())?;
-            let id = x509::fingerprint(&cas[0].cert).context("invalid --cert")?;
-            tracing::info!("adding the new CAs to every master");
-            on_all(&admin, masters, &Request::Prepare { cas }).await?;
-            id
-        }
-    };
-    tracing::info!("switching every master to the new CAs");
-    on_all(&admin, masters, &Request::Advance { id: id.clone(), phase: Phase::Switched }).await?;
-    Ok(id)
+pub fn start(masters: &Masters, own: Option<CertKeyPair>) -> LocalBoxFuture<'_, Result<String>> {
+    Box::pin(async move {
+        let admin = masters.admin()?;
+        let id = match switched(&on_all(&admin, masters, &Request::Status).await?) {
+            Some(id) => {
+                ensure!(
+                    own.map(|own| x509::fingerprint(&own.cert)).transpose()?.is_none_or(|own| own == id),
+                    "a rotation to another CA is in progress; run `xebec certs rotate --finish` first"
+                );
+                tracing::info!("continuing the CA rotation that is in progress");
+                id
+            }
+            None => {
+                let cas = ca_rotation::generate(own, OffsetDateTime::now_utc())?;
+                let id = x509::fingerprint(&cas[0].cert).context("invalid --cert")?;
+                tracing::info!("adding the new CAs to every master");
+                on_all(&admin, masters, &Request::Prepare { cas }).await?;
+                id
+            }
+        };
+        tracing::info!("switching every master to the new CAs");
+        on_all(&admin, masters, &Request::Advance { id: id.clone(), phase: Phase::Switched }).await?;
+        Ok(id)
+    })
 }
 
 /// Makes all masters drop the old CAs, and returns the fingerprint of the new API CA.
-pub(super) async fn finish(masters: &Masters, force: bool) -> Result<String> {
-    let admin = masters.admin()?;
-    let reports = on_all(&admin, masters, &Request::Status).await?;
-    let id = switched(&reports)
-        .context("no CA rotation is in progress; start one with `xebec certs rotate --ca`")?;
-    let own = masters.remote.as_ref().and_then(ctl::Api::client_certificate);
-    for ((name, _), report) in masters.urls.iter().zip(&reports) {
+pub fn finish(masters: &Masters, force: bool) -> LocalBoxFuture<'_, Result<String>> {
+    Box::pin(async move {
+        let admin = masters.admin()?;
+        let reports = on_all(&admin, masters, &Request::Status).await?;
+        let id = switched(&reports)
+            .context("no CA rotation is in progress; start one with `xebec certs rotate --ca`")?;
+        let own = masters.remote.as_ref().and_then(ctl::Api::client_certificate);
+        for ((name, _), report) in masters.urls.iter().zip(&reports) {
+            ensure!(
+                report.is_current && x509::fingerprint(&report.ca)? == id,
+                "{name} still uses the old CAs; run `xebec certs rotate --ca` again first"
+            );
+            ensure!(
+                own.as_ref().is_none_or(|own| x509::is_issued_by(own, &report.ca)),
+                "this kubeconfig has a certificate of the old CA and would stop working; copy admin.kubeconfig from a \
+                 master again, and use that"
+            );
+        }
+        if !force {
+            wait_for_nodes(&admin, &masters.urls.first().context("the cluster has no masters")?.1).await?;
+        }
+        tracing::info!("removing the old CAs from every master");
+        on_all(&admin, masters, &Request::Advance { id: id.clone(), phase: Phase::Finished }).await?;
+        // Masters only ever add CAs to this ConfigMap. The leader creates it again within a second.
+        let (status, body) = admin.request_any(Method::DELETE, EXTENSION_TRUST_PATH, None).await?;
         ensure!(
-            report.is_current && x509::fingerprint(&report.ca)? == id,
-            "{name} still uses the old CAs; run `xebec certs rotate --ca` again first"
+            status.is_success(),
+            "extension API servers still trust the old CA; delete {EXTENSION_TRUST_PATH}: {}",
+            body["message"]
         );
-        ensure!(
-            own.as_ref().is_none_or(|own| x509::is_issued_by(own, &report.ca)),
-            "this kubeconfig has a certificate of the old CA and would stop working; copy admin.kubeconfig from a \
-             master again, and use that"
-        );
-    }
-    if !force {
-        wait_for_nodes(&admin, &masters.urls.first().context("the cluster has no masters")?.1).await?;
-    }
-    tracing::info!("removing the old CAs from every master");
-    on_all(&admin, masters, &Request::Advance { id: id.clone(), phase: Phase::Finished }).await?;
-    // Masters only ever add CAs to this ConfigMap. The leader creates it again within a second.
-    let (status, body) = admin.request_any(Method::DELETE, EXTENSION_TRUST_PATH, None).await?;
-    ensure!(
-        status.is_success(),
-        "extension API servers still trust the old CA; delete {EXTENSION_TRUST_PATH}: {}",
-        body["message"]
-    );
-    Ok(id)
+        Ok(id)
+    })
 }
 
 /// Returns the name, host and port of a Node's kubelet. A Node without an address has none.

@@ -5,13 +5,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use apimachinery::GroupResource;
-use cluster::files;
-use cluster::flags::networking::NetworkingArgs;
-use cluster::pki::x509::{self, CertificateAuthority};
 use network::Subnet;
 use registry::{codec, keys};
 use serde_json::Value;
 use store::KeyValue;
+
+use crate::files;
+use crate::flags::networking::NetworkingArgs;
+use crate::pki::x509::{self, CertificateAuthority};
 
 fn objects<'a>(kvs: &'a [KeyValue], prefix: &'a str) -> impl Iterator<Item = Value> + 'a {
     kvs.iter()

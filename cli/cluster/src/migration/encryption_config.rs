@@ -10,10 +10,11 @@ use aws_lc_rs::cipher::{self, DecryptionContext, PaddedBlockDecryptingKey, Unbou
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use cluster::files;
 use crypto_secretbox::aead::Aead;
 use crypto_secretbox::{KeyInit, XSalsa20Poly1305};
 use serde_json::Value;
+
+use crate::files;
 
 const PREFIX: &str = "k8s:enc:";
 /// Returns the plaintext, given the secret, the storage key and the ciphertext.

@@ -1,0 +1,140 @@
+//! Disaster recovery after a permanent loss of quorum, for `xebec recover`. [`store::recovery`] selects the survivor;
+//! this module replaces the data of the masters on this host with its state.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use futures::future::LocalBoxFuture;
+use store::backup::RestoredState;
+use store::recovery::{self, Inspection, Plan, Survivor};
+use store::{Member, Revision};
+
+use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
+use crate::bootstrap::master_config::MasterConfig;
+use crate::bootstrap::multi_host;
+use crate::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
+use crate::files;
+
+/// The operator's choices for a recovery.
+pub struct Options<'a> {
+    /// The directory of the cluster or master, if the survivors were found through it.
+    pub dir: Option<&'a Path>,
+    /// The names or hexadecimal IDs of the members that are permanently lost.
+    pub lost: &'a [String],
+    /// The amount to add to the revision.
+    pub bump_revision: u64,
+}
+
+/// The stopped members on this host. Their data directories stay locked until this is dropped.
+pub struct LocalSurvivors {
+    inspected: Vec<(PathBuf, Inspection)>,
+    /// The data directories that could not be read. Their members are not survivors.
+    pub skipped: Vec<(PathBuf, anyhow::Error)>,
+}
+
+/// Returns the data directories in the directory of an `xebec up` cluster or of a standalone master.
+pub fn data_dirs(dir: &Path) -> Result<Vec<PathBuf>> {
+    let cluster_dir = ClusterDir::new(dir)?;
+    if !cluster_dir.cluster().exists() {
+        return Ok(vec![multi_host::data_dir(cluster_dir.path())]);
+    }
+    let cluster: Cluster = files::read_json(&cluster_dir.cluster())?;
+    Ok(cluster.masters.iter().map(|master| cluster_dir.master(&master.name).join("data")).collect())
+}
+
+impl LocalSurvivors {
+    /// Locks and reads the data directories. Fails if a member is running.
+    pub fn inspect(data_dirs: Vec<PathBuf>) -> LocalBoxFuture<'static, Result<LocalSurvivors>> {
+        Box::pin(async move {
+            let mut found = LocalSurvivors { inspected: Vec::new(), skipped: Vec::new() };
+            for data_dir in data_dirs {
+                match recovery::inspect(&data_dir).await {
+                    Ok(inspection) => found.inspected.push((data_dir, inspection)),
+                    Err(error @ store::Error::DataDirInUse(_)) => bail!("{error}; stop the survivors first"),
+                    Err(error) => found.skipped.push((data_dir, error.into())),
+                }
+            }
+            Ok(found)
+        })
+    }
+
+    /// Returns the survivors. The list that is given to [`recovery::plan`] must start with these.
+    pub fn summaries(&self) -> Vec<Survivor> {
+        self.inspected.iter().map(|(_, inspection)| inspection.survivor.clone()).collect()
+    }
+
+    /// Creates a new cluster from `best`, the survivor that `plan` selects. Returns its first revision and the
+    /// operator's next steps. Changes nothing if `best` is on another host or the lost members are not as named.
+    pub fn recover<'a>(
+        self,
+        best: &'a Survivor,
+        plan: &'a Plan,
+        options: &'a Options<'a>,
+    ) -> LocalBoxFuture<'a, Result<(Revision, String)>> {
+        Box::pin(async move {
+            check_lost(plan, options.lost)?;
+            let mut local = self.inspected;
+            ensure!(
+                plan.best < local.len(),
+                "the best survivor is {}, whose data directory is on another host; run this command there, with \
+                 --data-dir for its directory and --from for the other survivors",
+                best.name()
+            );
+            let (data_dir, chosen) = local.swap_remove(plan.best);
+            let state = chosen.state.latest().restore(options.bump_revision)?;
+            let summary = match options.dir {
+                Some(dir) if ClusterDir::new(dir)?.cluster().exists() => {
+                    // Release the locks, because the restore locks every data directory itself.
+                    drop((chosen, local));
+                    restore::restore_local_cluster(&state, dir).await?;
+                    format!("recovered all masters at revision {}; start the cluster", state.revision())
+                }
+                _ => recover_member(&data_dir, chosen, &state).await?,
+            };
+            Ok((state.revision(), summary))
+        })
+    }
+}
+
+/// Checks that `--lost` names exactly the missing voters. Only the operator can know that they are gone.
+fn check_lost(plan: &Plan, named: &[String]) -> Result<()> {
+    let names = |lost: &str, member: &Member| lost == member.name || lost == format!("{:x}", member.id.0);
+    for member in &plan.lost {
+        ensure!(
+            named.iter().any(|lost| names(lost, member)),
+            "{0} is not among the survivors, and would cause a split brain if it is still running; pass \
+                 --lost {0} if it is permanently lost, or include its data directory",
+            display_name(member)
+        );
+    }
+    for lost in named {
+        ensure!(
+            plan.lost.iter().any(|member| names(lost, member)),
+            "--lost {lost}: there is no such voter, or it is among the survivors"
+        );
+    }
+    Ok(())
+}
+
+/// Makes the chosen survivor the only member of a new cluster and returns the next steps.
+async fn recover_member(data_dir: &Path, chosen: Inspection, state: &RestoredState) -> Result<String> {
+    let data_dir = std::path::absolute(data_dir)?;
+    ensure!(
+        files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).is_err(),
+        "{} belongs to a master of `xebec up`; use --dir with the cluster directory",
+        data_dir.display()
+    );
+    let survivor = &chosen.survivor;
+    let member = survivor.members.iter().find(|member| member.id == survivor.member);
+    let member =
+        member.with_context(|| format!("{} is no longer a member of its cluster", survivor.name()))?;
+    let summary = force_new_cluster(&data_dir, member, state).await?;
+    let Some(dir) = multi_host::dir_of(&data_dir) else {
+        return Ok(format!(
+            "{summary}; start it with its previous flags, then add the other members with empty data directories \
+             (member add, --initial-cluster-state existing)"
+        ));
+    };
+    let others = survivor.members.iter().filter(|member| member.id != survivor.member);
+    Ok(format!("{summary}; start it as before\n{}", next_steps(dir, others.map(display_name))))
+}

@@ -1,0 +1,231 @@
+//! Asks all masters for their state at once, for `xebec status`. The JSON form of a [`Report`] is the command's
+//! machine-readable output.
+
+pub mod verdict;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use component_base::health;
+use endpoints::leader::Leader;
+use endpoints::status::Replica;
+use futures::StreamExt;
+use futures::future::{LocalBoxFuture, join_all};
+use futures::stream::FuturesUnordered;
+use jiff::Timestamp;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout_at};
+
+use crate::bootstrap::local_cluster::ClusterDir;
+use crate::bootstrap::worker_join::is_ready;
+use crate::clients::admin::{Admin, Masters};
+use crate::clients::backups::{BACKUP_STATUS_PATH, BackupStatus};
+use crate::files;
+
+/// The time allowed for all queries together. A host that is powered off never responds.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The role of a master that did not respond.
+pub const UNREACHABLE: &str = "Unreachable";
+
+/// The state of a cluster.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    /// The cluster ID, or the server of the kubeconfig.
+    pub cluster: String,
+    /// Whether a linearizable read succeeded.
+    pub quorum: bool,
+    /// The masters.
+    pub members: Vec<MasterReport>,
+    /// The leader lease, if its holder responded and there is a quorum.
+    pub leader_lease: Option<Lease>,
+    /// The nodes, if a master listed them.
+    pub nodes: Option<Vec<Node>>,
+}
+
+/// The state of one master. What it did not report is left out.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct MasterReport {
+    /// Its name.
+    pub name: String,
+    /// The URL of its API server.
+    pub address: String,
+    /// Its process ID on its host.
+    pub pid: Option<u32>,
+    /// Whether `/readyz` succeeded.
+    pub ready: bool,
+    /// Its Raft role, or [`UNREACHABLE`].
+    pub role: String,
+    /// Why it is unreachable or not ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// Its version, such as `v1.36.0+xebec.0.2.0`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The progress of its replica.
+    #[serde(flatten)]
+    pub replica: Option<Replica>,
+    /// The number of revisions by which it is behind the most advanced master.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lag: Option<u64>,
+    /// The size of its data directory in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk: Option<u64>,
+    /// The state of its scheduled backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backups: Option<BackupStatus>,
+    /// The health of its background jobs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tasks: Vec<health::Report>,
+}
+
+/// The leader lease, as its holder reports it.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Lease {
+    /// The holder's name.
+    pub holder: String,
+    /// Its Raft term.
+    pub term: u64,
+    /// A lower bound on the expiry time, by the local clock.
+    pub expiry: Option<Timestamp>,
+    /// The remaining time when the holder responded.
+    pub expires_in_milliseconds: u64,
+}
+
+/// The state of one node.
+#[derive(Clone, Debug, Serialize)]
+pub struct Node {
+    /// Its name.
+    pub name: String,
+    /// Whether its Ready condition is true.
+    pub ready: bool,
+    /// The version of its kubelet.
+    pub version: Option<String>,
+}
+
+/// Queries the masters, and returns within three seconds whether or not they respond. `cluster_dir` is the directory of
+/// the cluster on this host, if it has one.
+pub fn collect<'a>(
+    cluster_dir: Option<&'a ClusterDir>,
+    masters: &'a Masters,
+) -> LocalBoxFuture<'a, Result<Report>> {
+    Box::pin(async move {
+        let admin = masters.admin()?;
+        let queried_at = Timestamp::now();
+        let deadline = Instant::now() + QUERY_TIMEOUT;
+        let nodes = OnceCell::new();
+        let queries = masters.urls.iter().map(async |(name, url)| {
+            let (member, lease) = query_master(cluster_dir, &admin, name, url, deadline).await;
+            if member.ready {
+                // The verdict reports it if no master lists the nodes.
+                let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
+            }
+            (member, lease)
+        });
+        // Readiness is cached and a lease outlasts its quorum, so only a read that starts now proves a quorum.
+        let reads: FuturesUnordered<_> =
+            masters.urls.iter().map(|(_, url)| admin.confirm_quorum(url)).collect();
+        let confirmed = timeout_at(deadline, reads.any(|read| std::future::ready(read.is_ok())));
+        let (responses, confirmed) = tokio::join!(join_all(queries), confirmed);
+        let quorum = confirmed == Ok(true) || nodes.initialized();
+
+        let (mut members, leases): (Vec<MasterReport>, Vec<Option<Leader>>) = responses.into_iter().unzip();
+        let newest =
+            members.iter().filter_map(|member| Some(member.replica.as_ref()?.revision)).max().unwrap_or(0);
+        for member in &mut members {
+            member.lag = member.replica.as_ref().map(|replica| newest - replica.revision);
+        }
+        // Only the holder's own word counts: other masters keep naming a leader after it has died.
+        let held = leases.into_iter().flatten().filter(|lease| quorum && lease.is_self);
+        let leader_lease = held.max_by_key(|lease| lease.term).map(|lease| Lease {
+            expiry: queried_at.checked_add(Duration::from_millis(lease.expires_in_milliseconds)).ok(),
+            holder: lease.holder,
+            term: lease.term,
+            expires_in_milliseconds: lease.expires_in_milliseconds,
+        });
+        let nodes = nodes.get().map(|nodes| nodes.iter().map(summarize_node).collect());
+        Ok(Report { cluster: masters.cluster.clone(), quorum, members, leader_lease, nodes })
+    })
+}
+
+fn summarize_node(node: &Value) -> Node {
+    Node {
+        name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
+        ready: is_ready(node),
+        version: node["status"]["nodeInfo"]["kubeletVersion"].as_str().map(str::to_owned),
+    }
+}
+
+async fn query_master(
+    cluster_dir: Option<&ClusterDir>,
+    admin: &Admin,
+    name: &str,
+    url: &str,
+    deadline: Instant,
+) -> (MasterReport, Option<Leader>) {
+    // `xebec up` writes a PID file; standalone masters report their PID in the status.
+    let pid = cluster_dir.and_then(|dir| files::read_to_string(&dir.master(name).join("pid")).ok());
+    let pid = pid.and_then(|pid| pid.trim().parse().ok());
+    let mut member =
+        MasterReport { name: name.to_owned(), address: url.to_owned(), pid, ..MasterReport::default() };
+    let query = async {
+        // Readiness comes first because it waits for an election in progress.
+        let failed_checks = admin.failed_checks(url).await?;
+        let backups = admin.post_json(url, BACKUP_STATUS_PATH, &());
+        let (status, leader, version, backups) =
+            tokio::join!(admin.status(url), admin.leader(url), admin.version(url), backups);
+        member.version = version.ok();
+        member.backups = backups.ok();
+        anyhow::Ok((failed_checks, status?, leader.ok()))
+    };
+    match timeout_at(deadline, query).await.context("no response in time").flatten() {
+        Ok((failed_checks, status, leader)) => {
+            member.ready = failed_checks.is_none();
+            member.error = failed_checks;
+            member.pid = pid.or(Some(status.pid));
+            member.role = status.role;
+            member.replica = Some(status.replica);
+            member.disk = Some(status.disk_bytes);
+            member.tasks = status.tasks;
+            (member, leader)
+        }
+        Err(error) => {
+            member.role = UNREACHABLE.to_owned();
+            member.error = Some(format!("{error:#}"));
+            (member, None)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bootstrap::multi_host::{self, NewCluster, SetupOptions};
+    use crate::networking::Networking;
+
+    /// A listener that never accepts looks like a host that is powered off: nothing ever comes back.
+    #[tokio::test(start_paused = true)]
+    async fn silent_masters_mean_no_quorum_within_three_seconds() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let new_cluster = Some(NewCluster {
+            masters: vec!["a=10.0.0.1".parse().expect("NAME=ADDRESS")],
+            networking: Networking::default(),
+        });
+        let options =
+            SetupOptions { name: "a".to_owned(), dir: dir.path().to_owned(), address: None, new_cluster };
+        multi_host::prepare(&options, time::OffsetDateTime::now_utc())?;
+        let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+        let url = format!("https://{}", silent.local_addr()?);
+        let urls = ["a", "b", "c"].map(|name| (name.to_owned(), url.clone())).to_vec();
+        let masters = Masters { urls, ..Masters::load(dir.path())? };
+
+        let started = Instant::now();
+        let report = collect(Some(&ClusterDir::new(dir.path())?), &masters).await?;
+        assert!(started.elapsed() < Duration::from_secs(3));
+        assert_eq!(verdict::judge(&report).0, verdict::Verdict::NoQuorum, "{report:?}");
+        Ok(())
+    }
+}

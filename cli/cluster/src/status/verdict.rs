@@ -1,0 +1,216 @@
+//! Judges the health of a cluster from its [`Report`].
+
+use component_base::Impact;
+
+use crate::status::{MasterReport, Report, UNREACHABLE};
+
+/// The health of a cluster. The discriminant is the exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Nothing needs attention.
+    Healthy = 0,
+    /// The cluster serves, but something needs attention.
+    Degraded = 1,
+    /// No master can serve.
+    NoQuorum = 2,
+}
+
+impl Verdict {
+    /// Returns the word that `xebec status` prints.
+    pub fn name(self) -> &'static str {
+        match self {
+            Verdict::Healthy => "healthy",
+            Verdict::Degraded => "degraded",
+            Verdict::NoQuorum => "no quorum",
+        }
+    }
+}
+
+/// Returns the verdict and the reasons for it.
+pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
+    let mut reasons: Vec<String> = report.members.iter().filter_map(master_problem).collect();
+    reasons.extend(task_problems(&report.members, &[Impact::Degraded, Impact::Unready]));
+    if !report.quorum {
+        reasons.push(
+            "to restore the quorum, start the stopped masters or repair the network between them; if most \
+             masters are permanently lost, stop the others and run `xebec recover --plan`"
+                .to_owned(),
+        );
+        return (Verdict::NoQuorum, reasons);
+    }
+    if report.leader_lease.is_none() {
+        reasons.push("no reachable master holds the leader lease".to_owned());
+    }
+    if report.nodes.is_none() {
+        reasons.push("the nodes could not be listed".to_owned());
+    }
+    let unready = report.nodes.iter().flatten().filter(|node| !node.ready);
+    reasons.extend(unready.map(|node| format!("node {} is not ready", node.name)));
+    (if reasons.is_empty() { Verdict::Healthy } else { Verdict::Degraded }, reasons)
+}
+
+/// Returns advice about election timeouts, backups and versions. None of it affects whether the cluster serves, so
+/// it does not change the verdict.
+pub fn warnings(report: &Report) -> Vec<String> {
+    let members = &report.members;
+    let mut warnings = timeout_warnings(members);
+    warnings.extend(task_problems(members, &[Impact::Warning]));
+    let backups: Vec<_> = members.iter().filter_map(|member| member.backups.as_ref()).collect();
+    if !backups.is_empty() && backups.iter().all(|status| status.recovery_key.is_none()) {
+        warnings.push(
+            "backups fail without a recovery key; run `xebec snapshot new-recovery-key` once".to_owned(),
+        );
+    }
+    let mut versions = members.iter().filter_map(|member| member.version.as_ref());
+    if versions.next().is_some_and(|first| versions.any(|other| other != first)) {
+        warnings.push("the masters run different versions; finish the upgrade or roll it back".to_owned());
+    }
+    warnings
+}
+
+fn timeout_warnings(members: &[MasterReport]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut timeouts = Vec::new();
+    for member in members {
+        let Some(replica) = &member.replica else { continue };
+        let running = replica.election_milliseconds;
+        let recommended = replica.recommended_election_milliseconds;
+        if store::is_election_timeout_too_short(running, recommended) {
+            warnings.push(format!(
+                "the election timeout of {running} ms is too short for the network or disk latency that {} \
+                 measures; restart the masters one at a time with --election-timeout {recommended}",
+                member.name
+            ));
+        }
+        timeouts.push(running);
+    }
+    if let (Some(min), Some(max)) = (timeouts.iter().min(), timeouts.iter().max())
+        && min != max
+    {
+        warnings.push(format!("election timeouts range from {min} to {max} ms; use the same on all masters"));
+    }
+    warnings
+}
+
+/// Describes the background jobs with one of `impacts` that are not healthy, each with its remedy.
+fn task_problems(members: &[MasterReport], impacts: &[Impact]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for member in members {
+        for task in &member.tasks {
+            if let Some(problem) = &task.problem
+                && impacts.contains(&task.impact)
+            {
+                lines.push(format!("task {} on {} has been {problem}", task.name, member.name));
+            }
+        }
+    }
+    lines
+}
+
+fn master_problem(member: &MasterReport) -> Option<String> {
+    let name = &member.name;
+    let error = member.error.as_deref().unwrap_or_default();
+    match member.role.as_str() {
+        UNREACHABLE => Some(format!("{name} is unreachable: {error}")),
+        _ if !member.ready => Some(format!("{name} is not ready: {error}")),
+        "Learner" => Some(format!("{name} does not vote: it is still joining, or was removed")),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use component_base::health::{self, Problem, State};
+    use endpoints::status::Replica;
+
+    use super::*;
+    use crate::clients::backups::BackupStatus;
+    use crate::status::{Lease, Node};
+
+    fn master(name: &str, role: &str) -> MasterReport {
+        MasterReport { name: name.to_owned(), role: role.to_owned(), ready: true, ..MasterReport::default() }
+    }
+
+    fn node(ready: bool) -> Option<Vec<Node>> {
+        Some(vec![Node { name: "n".to_owned(), ready, version: None }])
+    }
+
+    fn failing_task(name: &str, impact: Impact) -> health::Report {
+        let problem = Problem {
+            state: State::Failing,
+            reason: "full".to_owned(),
+            seconds: 3,
+            remedy: "free space".to_owned(),
+        };
+        health::Report { name: name.to_owned(), impact, problem: Some(problem) }
+    }
+
+    fn warn(members: Vec<MasterReport>) -> String {
+        warnings(&Report { members, ..Report::default() }).concat()
+    }
+
+    #[test]
+    fn every_fault_changes_the_verdict_and_is_named() {
+        let follower =
+            MasterReport { tasks: vec![failing_task("backups", Impact::Warning)], ..master("b", "Follower") };
+        let healthy = Report {
+            cluster: "c".to_owned(),
+            quorum: true,
+            members: vec![master("a", "Leader"), follower],
+            leader_lease: Some(Lease::default()),
+            nodes: node(true),
+        };
+        assert_eq!(judge(&healthy), (Verdict::Healthy, Vec::new()));
+        let check = |fault: fn(&mut Report), reason: &str| {
+            let mut report = healthy.clone();
+            fault(&mut report);
+            let (verdict, reasons) = judge(&report);
+            assert!(verdict == Verdict::Degraded && reasons.concat().starts_with(reason), "{reasons:?}");
+        };
+        check(|report| report.members[1] = master("b", UNREACHABLE), "b is unreachable");
+        check(|report| report.members[1] = master("b", "Learner"), "b does not vote");
+        check(|report| report.members[1].ready = false, "b is not ready");
+        check(
+            |report| report.members[1].tasks[0] = failing_task("audit-log", Impact::Degraded),
+            "task audit-log on b",
+        );
+        check(|report| report.leader_lease = None, "no reachable master holds");
+        check(|report| report.nodes = node(false), "node n is not ready");
+        check(|report| report.nodes = None, "the nodes could not be listed");
+        // Just after the quorum is lost, masters still report readiness and a lease.
+        let (verdict, reasons) = judge(&Report { quorum: false, ..healthy });
+        assert!(verdict == Verdict::NoQuorum && reasons.concat().contains("xebec recover"), "{reasons:?}");
+    }
+
+    #[test]
+    fn failing_backups_and_unfinished_upgrades_are_reported() {
+        let with = |version: &str, key: Option<&str>| MasterReport {
+            version: Some(version.to_owned()),
+            backups: Some(BackupStatus { recovery_key: key.map(str::to_owned), ..BackupStatus::default() }),
+            ..master("a", "Leader")
+        };
+        let good = with("1", Some("k"));
+        assert_eq!(warn(vec![good.clone(), good.clone(), master("c", UNREACHABLE)]), "");
+        assert!(warn(vec![good.clone(), with("2", Some("k"))]).contains("different versions"));
+        assert!(warn(vec![with("1", None)]).contains("new-recovery-key"));
+        let failing =
+            MasterReport { tasks: vec![failing_task("backups", Impact::Warning)], ..master("b", "Follower") };
+        assert_eq!(warn(vec![good, failing]), "task backups on b has been failing for 3s: full; free space");
+    }
+
+    #[test]
+    fn timeouts_that_are_too_short_or_differ_are_reported() {
+        let with = |election_milliseconds, recommended_election_milliseconds| MasterReport {
+            replica: Some(Replica {
+                election_milliseconds,
+                recommended_election_milliseconds,
+                ..Replica::default()
+            }),
+            ..master("a", "Leader")
+        };
+        assert_eq!(warn(vec![with(330, 330), with(330, 600)]), "");
+        assert_eq!(warn(vec![with(100, 330)]), "");
+        assert!(warn(vec![with(330, 1030)]).contains("--election-timeout 1030"));
+        assert!(warn(vec![with(330, 330), with(1500, 330)]).contains("from 330 to 1500 ms"));
+    }
+}
