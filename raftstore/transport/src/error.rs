@@ -6,6 +6,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// A failed connection or request. The message includes all causes, in the words of Go's `net/http` where users
 /// search for them. It never includes a proxy's credentials.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(clippy::error_impl_error, reason = "the crate has one error type, used as `transport::Error`")]
 pub enum Error {
     /// The URL has no host, or a scheme that the connector does not allow.
     #[error("invalid URL {url:?}: {reason}")]

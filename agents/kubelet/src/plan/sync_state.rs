@@ -13,7 +13,7 @@ use crate::prober::manager::ProbeKind;
 use crate::resize::Resize;
 
 /// In-memory state of one pod, owned by its worker and lost when the kubelet restarts.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct SyncState {
     /// Restart backoff, by container name.
     pub(crate) restart_backoff: Attempts,
@@ -42,26 +42,6 @@ pub(crate) struct SyncState {
     pub(crate) resize_rejection: Option<Rejection>,
     /// A resize that has been allocated but not yet actuated.
     pub(crate) resize: Option<Resize>,
-}
-
-impl Default for SyncState {
-    fn default() -> SyncState {
-        SyncState {
-            restart_backoff: Attempts::default(),
-            pull_backoff: Attempts::default(),
-            pull_failures: BTreeMap::new(),
-            blocked: BTreeMap::new(),
-            stopped_sandboxes: BTreeSet::new(),
-            to_kill: BTreeMap::new(),
-            failed_hooks: BTreeMap::new(),
-            started: BTreeSet::new(),
-            ready: BTreeSet::new(),
-            termination_messages: BTreeMap::new(),
-            failed: None,
-            resize_rejection: None,
-            resize: None,
-        }
-    }
 }
 
 /// A pod-level failure: a rejection, an eviction or an exceeded deadline.

@@ -127,7 +127,7 @@ impl<'a> Search<'a> {
         Ok(Search { automaton, text, visited, step: 0, visits: 0, pending, offset: 0, previous_end: None })
     }
 
-    pub(crate) fn is_match(mut self, meter: &mut Meter) -> Outcome<bool> {
+    pub(crate) fn is_match(&mut self, meter: &mut Meter) -> Outcome<bool> {
         Ok(self.run(Extent::Any, meter)?.is_some())
     }
 
