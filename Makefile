@@ -3,7 +3,7 @@
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 DIR ?= $(CURDIR)/.xebec
 UP_FLAGS ?=
-# The Cargo profile of the binary. `quick` takes half as long to build as `release`; see Cargo.toml.
+# The Cargo profile of the binary. `quick` builds sooner than `release`; see Cargo.toml.
 PROFILE ?= quick
 XEBEC = $(CARGO_TARGET_DIR)/$(PROFILE)/xebec
 KUBECTL := $(CARGO_TARGET_DIR)/kubectl
