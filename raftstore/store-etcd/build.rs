@@ -5,14 +5,7 @@ use std::path::PathBuf;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let descriptors = out.join("etcd.bin");
-    let protos = [
-        "rpc.proto",
-        "v3election.proto",
-        "v3lock.proto",
-        "key_history.proto",
-        "election_timeout.proto",
-        "health.proto",
-    ];
+    let protos = ["rpc.proto", "v3election.proto", "v3lock.proto", "key_history.proto", "health.proto"];
     tonic_prost_build::configure()
         .bytes(".")
         .build_client(false)

@@ -341,7 +341,8 @@ async fn status(State(server): Shared) -> Response<Body> {
         stored_bytes: status.stored_bytes,
         leader_changes: status.counters.leader_changes,
         election_milliseconds: status.election_millis,
-        recommended_election_milliseconds: store_api::election_timeout::recommended(&status.counters),
+        needed_election_milliseconds: status.needed_election_millis,
+        no_leader: status.no_leader.clone(),
         fsyncs: status.counters.log_syncs.count,
         fsync_microseconds: u64::try_from(status.counters.log_syncs.total.as_micros()).unwrap_or(u64::MAX),
     };

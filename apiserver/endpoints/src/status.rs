@@ -60,8 +60,12 @@ pub struct Replica {
     pub leader_changes: u64,
     /// The election timeout in effect.
     pub election_milliseconds: u32,
-    /// The election timeout that suits the measured network and disk latency.
-    pub recommended_election_milliseconds: u32,
+    /// The election timeout that the measured network and disk latency call for.
+    #[serde(default)]
+    pub needed_election_milliseconds: u32,
+    /// Why the member has no leader, if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_leader: Option<String>,
     /// The number of WAL syncs.
     pub fsyncs: u64,
     /// Their total duration.

@@ -11,7 +11,7 @@ use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::etcd_tls;
 use cluster::pki::peer_tls;
 use cluster::pki::reloading;
-use cluster::{process, systemd};
+use cluster::systemd;
 use component_base::{Health, Tasks};
 use store::backup::RestoredState;
 use store::etcd::{self, EtcdServer, Limits, Listen, TlsSource};
@@ -288,11 +288,11 @@ async fn serve(args: &StoreArgs) -> Result<()> {
         _ = interrupt.recv() => None,
         exit = notify_and_wait(&store) => Some(exit),
     };
+    store.retire().await;
     server.shutdown().await;
     store.shutdown().await;
     match exit {
         None => Ok(()),
-        Some(Exit::RestartRequested) => Err(process::reexec()),
         Some(Exit::Failed(reason)) => bail!("the store of {} stopped: {reason}", args.name),
     }
 }

@@ -45,7 +45,7 @@ const INFORMERS: Job = Job::new(
 );
 /// The remedy for the jobs that use only memory and the store.
 const REMEDY: &str = "check the host's CPU load, and restart this master if the problem persists";
-/// The interval at which a master without the leader lease rechecks it, in addition to change notifications.
+/// The interval at which a master rechecks the leader lease, in addition to change notifications.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The lowest default memory limit of the controller process.
 const DEFAULT_MEMORY_LIMIT_MIN: u64 = 512 << 20;
@@ -79,7 +79,7 @@ pub(crate) fn start(
     tasks.spawn(Job::new("leader-lease", Impact::Degraded, REMEDY), move |task| {
         let (leader, sender) = (leader.clone(), sender.clone());
         async move {
-            follow_lease(|| held_lease(&leader), leader.leader_lease_changes(), sender).await;
+            follow_lease(|before| acting_lease(&leader, before), leader.leader_lease_changes(), sender).await;
             task.finish();
         }
     });
@@ -139,22 +139,27 @@ fn held_lease(store: &StoreHandle) -> Option<HeldLease> {
     Some(HeldLease { term: lease.term.0, since_resource_version: lease.since_revision.0 })
 }
 
+/// Returns the lease under which the controllers act, given the one `before`. Their writes are fenced by its term, so
+/// they ride out a lapse for as long as this member still counts as the leader of that term.
+fn acting_lease(store: &StoreHandle, before: Option<HeldLease>) -> Option<HeldLease> {
+    if let Some(held) = held_lease(store) {
+        return Some(held);
+    }
+    let (before, status) = (before?, store.status());
+    (status.term.0 == before.term && status.leader == Some(status.id)).then_some(before)
+}
+
 /// Publishes on `sender` whether this member holds the leader lease. Returns when `changes` is closed.
 async fn follow_lease(
-    current_lease: impl Fn() -> Option<HeldLease>,
+    current_lease: impl Fn(Option<HeldLease>) -> Option<HeldLease>,
     mut changes: watch::Receiver<u64>,
     sender: watch::Sender<Option<HeldLease>>,
 ) {
     loop {
-        let held = current_lease();
+        let held = current_lease(*sender.borrow());
         sender.send_if_modified(|now| std::mem::replace(now, held) != held);
-        let is_closed = match held {
-            Some(_) => changes.changed().await.is_err(),
-            // The lease can lapse and be renewed too quickly to be signaled. Without polling, no master would
-            // act for the rest of the term.
-            None => matches!(tokio::time::timeout(LEASE_POLL_INTERVAL, changes.changed()).await, Ok(Err(_))),
-        };
-        if is_closed {
+        // Neither a quick lapse and renewal nor the end of a long lapse is signaled.
+        if let Ok(Err(_)) = tokio::time::timeout(LEASE_POLL_INTERVAL, changes.changed()).await {
             return;
         }
     }
@@ -207,7 +212,7 @@ mod tests {
         let (sender, mut lease) = watch::channel(None);
         let has_polled = AtomicBool::new(false);
         let held = HeldLease { term: 3, since_resource_version: 7 };
-        let current_lease = move || has_polled.swap(true, Ordering::Relaxed).then_some(held);
+        let current_lease = move |_| has_polled.swap(true, Ordering::Relaxed).then_some(held);
         let task = tokio::spawn(follow_lease(current_lease, changes, sender));
         let acquired = tokio::time::timeout(Duration::from_secs(60), lease.wait_for(Option::is_some)).await;
         assert!(matches!(acquired, Ok(Ok(_))), "the renewed lease was not noticed");

@@ -36,8 +36,8 @@ pub(crate) async fn announce(store: StoreHandle, master: &Member) -> Infallible 
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             tracing::warn!(
                 member = master.name,
-                "master cannot serve: either the cluster has no quorum or this master was removed from it; run \
-                 `xebec status` on another master"
+                reason = status.no_leader,
+                "master cannot serve without a quorum; run `xebec status`"
             );
         }
         tokio::time::sleep(RETRY_DELAY).await;

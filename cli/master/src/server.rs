@@ -18,7 +18,7 @@ use cluster::flags::node_monitor::NodeMonitorArgs;
 use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::ServingCertificates;
 use cluster::pki::reloading;
-use cluster::{files, process, systemd};
+use cluster::{files, systemd};
 use component_base::host::Host;
 use component_base::{Health, Tasks};
 use network::Namespace;
@@ -234,6 +234,7 @@ async fn serve(
         never = finish_startup(config, args, &store, is_first_start) => match never {},
         never = readiness::announce(store.handle(), &config.member) => match never {},
     };
+    store.retire().await;
     node_jobs.stop().await;
     jobs.stop().await;
     if let Some(etcd) = etcd {
@@ -244,7 +245,6 @@ async fn serve(
     last_jobs.stop().await;
     match exit {
         None => Ok(()),
-        Some(Exit::RestartRequested) => Err(process::reexec()),
         Some(Exit::Failed(reason)) => bail!("the store of {} stopped: {reason}", config.member.name),
     }
 }

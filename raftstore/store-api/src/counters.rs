@@ -1,7 +1,7 @@
 //! The counters and latency histograms that a member maintains.
 //!
 //! They are plain values, not `prometheus-client` metrics, because the store reads them back (slow-disk
-//! detection, the recommended election timeout) and the simulator runs many members in one process. The
+//! detection) and the simulator runs many members in one process. The
 //! [`metrics`](crate::metrics) module exports them.
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -13,10 +13,9 @@
 //! the object-safe [`Store`] trait, so callers do not depend on the crates that implement it.
 //!
 //! Reading order: [`ids`], [`kv`], [`txn`], [`errors`], [`watch`], [`key_history`], [`status`], [`handle`],
-//! [`operations`], [`metrics`], [`election_timeout`].
+//! [`operations`], [`metrics`].
 
 mod counters;
-pub mod election_timeout;
 pub mod errors;
 pub mod handle;
 pub mod ids;

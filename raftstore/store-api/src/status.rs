@@ -95,8 +95,13 @@ pub struct StoreStatus {
     pub stored_bytes: u64,
     /// The storage quota: the `stored_bytes` above which writes are rejected.
     pub quota_bytes: u64,
-    /// The election timeout in use, in milliseconds. The leader lease lasts half as long.
+    /// The election timeout in use, in milliseconds. The leader lease lasts three quarters of it.
     pub election_millis: u32,
+    /// The election timeout that the measured latency calls for, in milliseconds. It exceeds the one in use only if
+    /// that is fixed.
+    pub needed_election_millis: u32,
+    /// Why this member has no leader, if it has none.
+    pub no_leader: Option<String>,
     /// The counters since the member started.
     pub counters: StoreCounters,
     /// The match index of each member. Empty unless this member is the leader.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use store_api::{KeyRange, KeyValue, LogIndex, Range, ReadError, Revision, Setting, Term, election_timeout};
+use store_api::{KeyRange, KeyValue, LogIndex, Range, ReadError, Revision, Setting, Term};
 use store_mvcc::{ContentsError, Mvcc, SnapshotError, SnapshotReader, StoreLease, View};
 
 /// The default amount by which a restore raises the revision. It exceeds any number of revisions that the
@@ -87,8 +87,7 @@ impl Content {
             revision: view.revision(),
             kvs: kvs.iter().map(|kv| KeyValue::clone(kv)).collect(),
             leases: view.leases(),
-            // Restored members start with their configured election timeout. The desired timeout is kept.
-            settings: view.settings().filter(|(name, _)| name != election_timeout::CURRENT_SETTING).collect(),
+            settings: view.settings().collect(),
         }
     }
 

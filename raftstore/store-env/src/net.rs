@@ -14,8 +14,10 @@ use store_api::{Member, MemberId};
 /// The type of a peer RPC. `store-raft` encodes the payloads, and the transport does not inspect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerMethod {
-    /// Raft AppendEntries, heartbeats included.
+    /// Raft AppendEntries.
     Append,
+    /// A heartbeat, which renews the leader lease and is answered without the disk.
+    Heartbeat,
     /// Raft RequestVote.
     Vote,
     /// Raft PreVote.
@@ -36,12 +38,8 @@ pub enum PeerMethod {
     DiskHealth,
     /// A query for a member's state hash at a log index, used to detect divergence.
     StateHash,
-    /// A query for a member's election timeout, or an instruction to switch to a new one.
-    Profile,
     /// A query for the membership, sent by a newly added member that does not know its ID yet.
     Introduce,
-    /// A query for the voters of a member's latest membership, sent by a member that must catch up.
-    Voters,
 }
 
 /// A failed peer RPC. Unless the error is `Unreachable`, the peer may have processed the request.
@@ -71,16 +69,6 @@ pub trait PeerNet: Clone + Debug + Send + Sync + 'static {
         body: Bytes,
         timeout: Duration,
     ) -> impl Future<Output = Result<Bytes, PeerCallError>> + Send;
-
-    /// Sends [`PeerMethod::Introduce`] to the member at the address of `to`, even if it now has another ID. The
-    /// default suits transports in which an address belongs to one ID.
-    fn introduce(
-        &self,
-        to: &Member,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Bytes, PeerCallError>> + Send {
-        self.call(to, PeerMethod::Introduce, Bytes::new(), timeout)
-    }
 
     /// Sets the handler for incoming peer requests, replacing any previous one.
     fn serve(&self, service: Arc<dyn PeerService>);

@@ -18,7 +18,7 @@ pub trait Runtime: AsyncRuntime + Send + Sync + Copy + Default + Eq + Ord + Hash
 
 /// An instant on `CLOCK_BOOTTIME`, in nanoseconds since an arbitrary origin. The clock never steps and keeps
 /// running during suspend.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootInstant(pub u64);
 
 impl BootInstant {

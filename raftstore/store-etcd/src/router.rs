@@ -145,7 +145,6 @@ methods! {
     "v3lockpb.Lock" / "Unlock", ["lock/unlock"] => unlock;
     "xebecpb.Past" / "KeyHistory", ["xebec/key-history"] => key_history;
     "xebecpb.Past" / "RevisionAt", ["xebec/revision-at"] => revision_at;
-    "xebecpb.Profile" / "Election", ["xebec/profile"] => profile;
     "grpc.health.v1.Health" / "Check", [] => health_check;
 }
 

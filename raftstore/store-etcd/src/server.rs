@@ -11,6 +11,7 @@ use http::{Method, Request, Response, Uri};
 use rustix::process::{Resource, getrlimit};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::Status;
 use transport::Body;
 use transport::listener::{
@@ -57,11 +58,17 @@ pub struct Listen {
     /// Whether to serve only the health, version and metrics endpoints.
     pub metrics_only: bool,
 }
+/// How long a shutdown waits for the calls in progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for a message that is on its way when a shutdown begins or ends.
+const DRAIN_GRACE: Duration = Duration::from_millis(150);
 
 /// A running etcd API server. Stop it with [`EtcdServer::shutdown`].
 pub struct EtcdServer {
     addresses: Vec<SocketAddr>,
-    stop: CancellationToken,
+    shutdown: Shutdown,
+    /// The calls that have no response yet. A stream is not among them once it has begun.
+    calls: TaskTracker,
     tasks: JoinSet<()>,
 }
 
@@ -71,6 +78,8 @@ impl EtcdServer {
         let ctx =
             Arc::new(ServerContext::new(parts, Metrics::new(router::UNARY_METHODS, router::STREAM_METHODS)));
         let stop = CancellationToken::new();
+        let shutdown = Shutdown { stop: stop.clone(), abort: CancellationToken::new() };
+        let calls = TaskTracker::new();
         let mut tasks = JoinSet::new();
         let mut addresses = Vec::new();
         let [api_slots, metrics_slots] = connection_limits(getrlimit(Resource::Nofile).current)
@@ -78,10 +87,11 @@ impl EtcdServer {
         for Listen { address, tls, metrics_only } in listen {
             let (socket, address) = listener::bind(address).await?;
             addresses.push(address);
-            let endpoint = Endpoint { ctx: ctx.clone(), http: http_server(), metrics_only };
+            let http = HttpServer { drain: stop.clone(), ..http_server() };
+            let endpoint = Endpoint { ctx: ctx.clone(), http, calls: calls.clone(), metrics_only };
             let slots = if metrics_only { &metrics_slots } else { &api_slots };
             let handler = move |connection| endpoint.clone().serve(connection).boxed();
-            tasks.spawn(Listener::new(tls, slots.clone()).serve(socket, Shutdown::immediate(&stop), handler));
+            tasks.spawn(Listener::new(tls, slots.clone()).serve(socket, shutdown.clone(), handler));
         }
         // Catch up eagerly, so that a member that loses its quorum before the first request can still serve
         // serializable reads.
@@ -98,7 +108,7 @@ impl EtcdServer {
                 ctx.promote_pending().await;
             }
         });
-        Ok(EtcdServer { addresses, stop, tasks })
+        Ok(EtcdServer { addresses, shutdown, calls, tasks })
     }
 
     /// Returns the bound addresses, in the order of the listeners.
@@ -106,10 +116,22 @@ impl EtcdServer {
         &self.addresses
     }
 
-    /// Closes the listeners and all connections.
+    /// Closes the listeners, lets the calls in progress finish for up to five seconds, and closes all connections.
     pub async fn shutdown(mut self) {
-        self.stop.cancel();
-        while self.tasks.join_next().await.is_some() {}
+        self.shutdown.stop.cancel();
+        self.calls.close();
+        let drained = async {
+            tokio::time::sleep(DRAIN_GRACE).await;
+            // A call that waits for a lock may never finish.
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.calls.wait()).await;
+            tokio::time::sleep(DRAIN_GRACE).await;
+            self.shutdown.abort.cancel();
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = async { while self.tasks.join_next().await.is_some() {} } => {}
+            () = drained => {}
+        }
     }
 }
 
@@ -118,6 +140,7 @@ impl EtcdServer {
 struct Endpoint {
     ctx: Arc<ServerContext>,
     http: HttpServer,
+    calls: TaskTracker,
     metrics_only: bool,
 }
 
@@ -150,11 +173,11 @@ impl Endpoint {
     /// Serves a connection until it closes.
     async fn serve(self, Connection { stream, address, certificates, slot }: Connection) {
         slot.keep();
-        let Endpoint { ctx, http, metrics_only } = self;
+        let Endpoint { ctx, http, calls, metrics_only } = self;
         let user = certificates.first().and_then(|certificate| common_name(certificate));
         ctx.metrics.connections.inc();
         let shared = ctx.clone();
-        let handler = move |request| route(&shared, metrics_only, user.clone(), request);
+        let handler = move |request| route(&shared, &calls, metrics_only, user.clone(), request);
         if let Err(error) = corked(stream, |stream| http.serve(Box::new(stream), handler)).await {
             tracing::debug!(%address, %error, "client connection failed");
         }
@@ -172,6 +195,7 @@ fn common_name(certificate: &[u8]) -> Option<Arc<str>> {
 /// Routes a request.
 fn route(
     ctx: &Arc<ServerContext>,
+    calls: &TaskTracker,
     metrics_only: bool,
     certificate_user: Option<Arc<str>>,
     request: Request<Incoming>,
@@ -194,7 +218,7 @@ fn route(
         (Some(response), Some(caller)) => router::after_catch_up(ctx.clone(), caller, path, response),
         (None, _) => handle_fallback(ctx.clone(), parts.method, parts.uri, call).boxed(),
     };
-    response.map(|response| response.map(Body::new)).boxed()
+    calls.track_future(response.map(|response| response.map(Body::new))).boxed()
 }
 
 /// Handles requests that match no API method: plain HTTP endpoints and unknown gRPC methods.

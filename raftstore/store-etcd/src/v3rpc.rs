@@ -5,7 +5,6 @@ mod alarm;
 mod auth;
 mod cluster;
 pub(crate) mod election;
-mod election_timeout;
 pub(crate) mod health;
 mod key_history;
 mod kv;

@@ -4,12 +4,15 @@
 //! A segment is a header of [`HEADER_BYTES`] followed by frames, each aligned to 8 bytes:
 //!
 //! ```text
-//! length u32 | crc32c u32 | sequence u64 | watermark u64 | epoch u32 | kind u8 | 0 0 0 | body
+//! length u32 | crc32c u32 | sequence u64 | watermark u64 | epoch u32 | kind u8 | blank u16 | parity u8 | body
 //! ```
 //!
 //! All integers are little-endian. The checksum covers the segment's generation, the frame header without the
-//! checksum field, and the body, so a stale frame in a recycled segment never validates. Every write ends
-//! with zero bytes, which mark everything after them as stale.
+//! checksum field, and the body.
+//!
+//! Frames are written over zeros, so a power loss leaves sectors of zeros. `blank` is the number of such sectors
+//! that the body has by itself, and `parity` protects it and the length. With them, [`is_unfinished`] tells a
+//! torn write from damage. Release 0.2.0 left both zero.
 
 use bytes::{Buf, BufMut, BytesMut};
 use store_api::{LogIndex, MemberId, Term};
@@ -24,6 +27,8 @@ pub(crate) const HEADER_BYTES: u64 = 4096;
 pub(crate) const FRAME_BYTES: usize = 32;
 /// Minimum number of zero bytes written after the last frame of a write.
 pub(crate) const TERMINATOR_BYTES: usize = 64;
+/// The unit that a disk writes completely or not at all.
+pub(crate) const SECTOR_BYTES: usize = 512;
 
 const MAGIC: &[u8; 8] = b"XEBECLOG";
 
@@ -94,13 +99,14 @@ pub(crate) struct FrameHead {
     pub(crate) epoch: u32,
 }
 
-/// The state that each segment carries over from earlier ones, so that those can be recycled.
+/// The state that each segment carries over from earlier ones, so that those can be removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) purged: Option<LogPosition>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogPosition>,
-    pub(crate) must_catch_up: bool,
+    /// See [`crate::Recovered::is_incomplete`].
+    pub(crate) is_incomplete: bool,
 }
 
 /// The body of a frame.
@@ -178,14 +184,14 @@ impl Body<'_> {
                 put_option(out, meta.purged, put_position);
                 put_option(out, meta.vote, put_vote);
                 put_option(out, meta.committed, put_position);
-                out.put_u8(u8::from(meta.must_catch_up));
+                out.put_u8(u8::from(meta.is_incomplete));
             }
         }
     }
 }
 
-/// Appends a frame to `out`, whose end must be aligned to 8 bytes.
-pub(crate) fn put_frame(out: &mut BytesMut, generation: u64, head: FrameHead, body: &Body<'_>) {
+/// Appends a frame to `out`. It will be at `offset` in its segment, which must be aligned to 8 bytes.
+pub(crate) fn put_frame(out: &mut BytesMut, generation: u64, offset: u64, head: FrameHead, body: &Body<'_>) {
     let start = out.len();
     out.put_u64_le(0);
     out.put_u64_le(head.sequence);
@@ -195,9 +201,48 @@ pub(crate) fn put_frame(out: &mut BytesMut, generation: u64, head: FrameHead, bo
     body.put(out);
     let length = u32::try_from(out.len() - start - FRAME_BYTES).expect("invariant: a body fits a segment");
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    let blank = u16::try_from(blank_sectors(&out[start..], offset)).unwrap_or(u16::MAX);
+    out[start + 29..start + 31].copy_from_slice(&blank.to_le_bytes());
+    out[start + 31] = parity(&out[start..]);
     let crc = checksum(generation, &out[start..]);
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     out.resize(start + frame_bytes(length as usize), 0);
+}
+
+/// Returns whether the invalid frame at `offset` lacks a sector that was never written, which is what a crash
+/// leaves. Otherwise it was written completely and damaged later. The counterpart in etcd is `isTornEntry`.
+///
+/// `bytes` starts at `offset`, and extends a sector beyond the end that the frame header announces.
+pub(crate) fn is_unfinished(bytes: &[u8], offset: u64) -> bool {
+    let (first, rest) = bytes.split_at(to_sector_end(offset).min(bytes.len()));
+    let second = &rest[..SECTOR_BYTES.min(rest.len())];
+    if is_blank(first) || (first.len() < FRAME_BYTES && is_blank(second)) {
+        return true;
+    }
+    let Some(head) = parse_head(bytes) else { return false };
+    let Some(frame) = bytes.get(..FRAME_BYTES + head.body_bytes) else { return false };
+    let is_reliable = frame[31] == parity(frame) || is_blank(&frame[29..32]);
+    is_reliable && blank_sectors(frame, offset) > usize::from((&frame[29..]).get_u16_le())
+}
+
+/// Counts the sectors after those of the header in which `frame`, at `offset`, has only zeros.
+fn blank_sectors(frame: &[u8], offset: u64) -> usize {
+    let after_header = FRAME_BYTES + to_sector_end(offset + FRAME_BYTES as u64) % SECTOR_BYTES;
+    let sectors = frame.get(after_header..).unwrap_or_default().chunks(SECTOR_BYTES);
+    sectors.filter(|sector| is_blank(sector)).count()
+}
+
+fn to_sector_end(offset: u64) -> usize {
+    SECTOR_BYTES - (offset % SECTOR_BYTES as u64) as usize
+}
+
+/// Returns whether `bytes` are all zero.
+pub(crate) fn is_blank(bytes: &[u8]) -> bool {
+    bytes.chunks(SECTOR_BYTES).all(|sector| *sector == [0; SECTOR_BYTES][..sector.len()])
+}
+
+fn parity(frame: &[u8]) -> u8 {
+    frame[..4].iter().chain(&frame[29..31]).fold(0xa5, |parity, byte| parity ^ byte)
 }
 
 /// A frame header whose checksum has not been verified yet.
@@ -243,7 +288,7 @@ pub(crate) fn body(bytes: &[u8], generation: u64) -> Option<Body<'_>> {
             purged: take_option(&mut rest, take_position)?,
             vote: take_option(&mut rest, take_vote)?,
             committed: take_option(&mut rest, take_position)?,
-            must_catch_up: take_bool(&mut rest)?,
+            is_incomplete: take_bool(&mut rest)?,
         }),
         _ => return None,
     };
@@ -314,7 +359,7 @@ mod tests {
     fn check_round_trip(body: Body<'_>) {
         let head = FrameHead { sequence: 9, watermark: 7, epoch: 3 };
         let mut out = BytesMut::new();
-        put_frame(&mut out, 5, head, &body);
+        put_frame(&mut out, 5, HEADER_BYTES, head, &body);
         assert_eq!(out.len(), body.frame_bytes());
         assert_eq!(parse_head(&out).expect("a frame").head, head);
         assert_eq!(super::body(&out, 5), Some(body));
@@ -345,7 +390,7 @@ mod tests {
             purged: Some(position),
             vote: Some(vote),
             committed: Some(position),
-            must_catch_up: true,
+            is_incomplete: true,
         }));
     }
 
@@ -371,11 +416,32 @@ mod tests {
                      00020000000000000003000000000000006162630000000000";
         let bytes = hex::decode(frame).expect("valid hex");
         let position = LogPosition { term: Term(1), leader: MemberId(2), index: LogIndex(3) };
-        let entry = Body::Entry { position, payload: b"abc" };
-        assert_eq!(body(&bytes, 1), Some(entry));
+        assert_eq!(body(&bytes, 1), Some(Body::Entry { position, payload: b"abc" }));
+    }
 
-        let mut out = BytesMut::new();
-        put_frame(&mut out, 1, FrameHead { sequence: 5, watermark: 4, epoch: 1 }, &entry);
-        assert_eq!(out, bytes, "this version still writes format 1");
+    #[test]
+    fn only_a_missing_sector_makes_a_frame_unfinished() {
+        let position = LogPosition { term: Term(4), leader: MemberId(0), index: LogIndex(77) };
+        let head = FrameHead { sequence: 9, watermark: 7, epoch: 3 };
+        let payload = [&[1; 600][..], &[0; 1100], &[1; 600], &[0; 40]].concat();
+        for offset in [0, 8, 256, 480, 488, 504] {
+            let mut frame = BytesMut::new();
+            put_frame(&mut frame, 5, offset as u64, head, &Body::Entry { position, payload: &payload });
+            let written = [&vec![1; offset][..], &frame, &[0; 1 << 16]].concat();
+            for at in offset..offset + FRAME_BYTES + POSITION_BYTES + payload.len() {
+                let mut damaged = written.clone();
+                damaged[at] ^= 1 << (at % 8);
+                assert!(!is_unfinished(&damaged[offset..], offset as u64), "byte {at} from {offset}");
+            }
+            for sector in (0..offset + frame.len()).step_by(SECTOR_BYTES) {
+                let mut torn = written.clone();
+                torn[sector..sector + SECTOR_BYTES].fill(0);
+                let torn = &torn[offset..];
+                assert!(
+                    body(torn, 5).is_some() || is_unfinished(torn, offset as u64),
+                    "{sector} from {offset}"
+                );
+            }
+        }
     }
 }

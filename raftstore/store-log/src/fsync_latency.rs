@@ -14,12 +14,18 @@ const FIRST_BOUND: Duration = Duration::from_millis(1);
 pub(crate) struct FsyncLatency {
     /// The start of the sync in progress, in nanoseconds on the boot clock, or 0 if there is none.
     running_since: AtomicU64,
+    /// A moving average of the latest syncs, in microseconds.
+    recent_micros: AtomicU64,
     done: DurationHistogram,
 }
 
 impl FsyncLatency {
     pub(crate) fn new() -> FsyncLatency {
-        FsyncLatency { running_since: AtomicU64::new(0), done: DurationHistogram::new(FIRST_BOUND) }
+        FsyncLatency {
+            running_since: AtomicU64::new(0),
+            recent_micros: AtomicU64::new(0),
+            done: DurationHistogram::new(FIRST_BOUND),
+        }
     }
 
     pub(crate) fn begin(&self, now: BootInstant) {
@@ -34,6 +40,14 @@ impl FsyncLatency {
     pub(crate) fn observe(&self, elapsed: Duration) {
         self.running_since.store(0, Ordering::Relaxed);
         self.done.observe(elapsed);
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        self.recent_micros
+            .store(micros.midpoint(self.recent_micros.load(Ordering::Relaxed)), Ordering::Relaxed);
+    }
+
+    pub(crate) fn expected(&self, now: BootInstant) -> Duration {
+        let running = self.running_since().map(|since| now.since(since)).unwrap_or_default();
+        running.max(Duration::from_micros(self.recent_micros.load(Ordering::Relaxed)))
     }
 
     pub(crate) fn snapshot(&self) -> HistogramSnapshot {

@@ -4,16 +4,13 @@
 //! segment files. A single writer task does group commit: one write and one fsync for all queued requests.
 //!
 //! # Invariants
-//! - A call completes only once its data is durable. The one exception is [`Log::save_committed`].
-//! - Recovery either restores every completed call or fails. A truncated torn tail holds only calls that
-//!   never completed, unless the disk corrupted the very last writes (within [`LogConfig::watermark_delay`]).
-//!   The two cases are indistinguishable, so [`Recovered::must_catch_up`] then keeps the member from voting.
-//!   A saved vote is never among those writes.
-//! - A missing newest segment or WAL directory fails recovery, and a segment that was replaced by a copy from
-//!   an earlier run counts as torn. The evidence is a file next to the directory, `NAME.extent`.
-//! - Discarded frames never reappear. Each open starts a new epoch, after which frames of older epochs are
-//!   ignored, and every checksum includes the segment's generation, which invalidates the old contents of a
-//!   recycled segment.
+//! - A call completes only once its data is durable, except for [`Log::save_committed`] and [`Log::commit_vote`].
+//! - Recovery either restores every completed call or fails. It truncates only a tail that has a sector of zeros
+//!   where data was due, which is what a crash leaves. It is misled only by a disk that loses a sector of the
+//!   very last write (within [`LogConfig::watermark_delay`]) after reporting it as synced.
+//! - A missing newest segment or WAL directory fails recovery, and so does a segment that was replaced by a copy
+//!   from an earlier run. The evidence is a file next to the directory, `NAME.extent`.
+//! - Discarded frames never reappear: recovery overwrites them with zeros, and segments are never reused.
 //! - [`Log::scrub`] detects corruption in sealed segments. It is repaired by purging the segment's entries.
 //! - After a failed write the WAL accepts no further writes, because the state of the disk is unknown.
 //! - Every format version since 1 stays readable.

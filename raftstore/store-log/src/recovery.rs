@@ -1,9 +1,10 @@
 //! Crash recovery: replays the WAL at startup, truncates a torn tail, and fails if durable data is corrupt.
 //! The counterparts are `WAL.ReadAll` and `Repair` in etcd's `wal` package.
 //!
-//! The log ends at the first invalid frame, unless there is evidence that this frame was durable: a later
-//! segment whose header starts at a higher sequence number, or a later valid frame whose watermark covers it.
-//! In that case the WAL is corrupt. So it is if the [`crate::extent`] file names a segment that is missing.
+//! The log ends at the first invalid frame, if a crash explains it: a sector of that frame was never written, and
+//! nothing records it as durable. Evidence of durability is a later segment whose header starts at a higher
+//! sequence number, a later valid frame whose watermark covers it, or the [`crate::extent`] file. In every other
+//! case the WAL is corrupt.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ use store_probes::Mutant;
 use crate::entry_index::{EntryIndex, Location};
 use crate::extent::{Extent, ExtentFile};
 use crate::frame::{
-    BadHeader, Body, FORMAT, FRAME_BYTES, HEADER_BYTES, Header, Meta, UnverifiedHead, body, parse_head,
+    BadHeader, Body, FORMAT, FRAME_BYTES, HEADER_BYTES, Header, Meta, SECTOR_BYTES, UnverifiedHead, body,
+    is_blank, is_unfinished, parse_head,
 };
 use crate::segment::{DiskFailure, FileKind, PreallocatedSegment, Segment, Window, file_kind, with_path};
 use crate::types::{LogConfig, LogEntry, OpenError, TornTail};
@@ -133,8 +135,17 @@ pub(crate) async fn replay<E: Env>(
     if let Some(oldest) = oldest {
         replay.check_complete(&oldest.path, oldest.generation)?;
     }
-    let is_short = replay.next_sequence <= reached.sequence;
-    let torn_end = before.filter(|end| end.torn || is_short);
+    if replay.next_sequence <= reached.sequence {
+        let what = format!("it ends before frame {}, which was durable", reached.sequence);
+        return Err(OpenError::Corrupt { file: dir.to_owned(), offset: 0, what });
+    }
+    let torn_end = before.filter(|end| end.written_to > end.offset);
+    if let (Some(end), Some((_, segment))) = (&torn_end, segments.last_key_value()) {
+        // The next crash can only be recognized if it leaves zeros too.
+        let count = (end.written_to - end.offset) as usize;
+        with_path(&end.path, segment.file.write_zeroes(end.offset, count).await)?;
+        with_path(&end.path, segment.file.sync_data().await)?;
+    }
     Ok(Replayed {
         entries: replay.entries,
         meta: replay.meta,
@@ -147,6 +158,13 @@ pub(crate) async fn replay<E: Env>(
         torn_tail: torn_end.map(|end| TornTail { file: end.path, offset: end.offset }),
         extent,
     })
+}
+
+/// Returns whether `dir` has a segment.
+pub(crate) async fn exists<D: Disk>(disk: &D, dir: &Path) -> Result<bool, DiskFailure> {
+    with_path(dir, disk.create_dir_all(dir).await)?;
+    let names = with_path(dir, disk.list(dir).await)?;
+    Ok(names.iter().any(|name| matches!(file_kind(name), FileKind::Segment { .. })))
 }
 
 /// Ensures that whatever is read from the newest segment is durable, because the next frame or segment header
@@ -163,7 +181,8 @@ async fn settle<F: DiskFile>(segment: &Segment<F>) -> Result<(), DiskFailure> {
     Ok(())
 }
 
-/// Keeps up to the configured number of spares that have the configured size, and removes the rest.
+/// Keeps up to the configured number of spares that have the configured size, and removes the rest. Those that
+/// release 0.2.0 made from old segments start with a header, and are removed too.
 async fn keep_usable_spares<E: Env>(
     env: &E,
     found: Vec<PathBuf>,
@@ -174,7 +193,8 @@ async fn keep_usable_spares<E: Env>(
     for path in found {
         let file = with_path(&path, disk.open(&path, OpenMode::Read).await)?;
         let length = with_path(&path, file.size().await)?;
-        if length == config.segment_bytes && kept.len() < config.spare_segments {
+        let start = with_path(&path, file.read_at(0, SECTOR_BYTES).await)?;
+        if length == config.segment_bytes && is_blank(&start) && kept.len() < config.spare_segments {
             kept.push(PreallocatedSegment { path, length });
         } else {
             drop(file);
@@ -215,7 +235,8 @@ struct End {
     generation: u64,
     offset: u64,
     next_sequence: u64,
-    torn: bool,
+    /// The offset from which the segment has only zeros.
+    written_to: u64,
 }
 
 impl End {
@@ -269,13 +290,13 @@ impl Replay {
         while let Some(next) = self.take_frame(segment, &mut window, offset).await? {
             offset = next;
         }
-        let torn = if last { self.check_tail(segment, &mut window, offset).await? } else { false };
+        let written_to = if last { self.check_tail(segment, &mut window, offset).await? } else { offset };
         Ok(End {
             path: segment.path.clone(),
             generation: segment.generation,
             offset,
             next_sequence: self.next_sequence,
-            torn,
+            written_to,
         })
     }
 
@@ -337,20 +358,34 @@ impl Replay {
         Ok(())
     }
 
-    /// Scans the bytes after the last valid frame. Returns whether they hold a torn write, or an error if
-    /// they prove that the invalid frame was durable.
+    /// Scans the bytes after the last valid frame, and returns the offset from which all are zero. Fails unless a
+    /// crash explains them.
     async fn check_tail<F: DiskFile>(
         &mut self,
         segment: &Segment<F>,
         window: &mut Window<'_, F>,
         end: u64,
-    ) -> Result<bool, OpenError> {
-        let next = with_path(&segment.path, window.get(end, FRAME_BYTES).await)?;
-        let mut torn = next.iter().any(|byte| *byte != 0);
+    ) -> Result<u64, OpenError> {
+        let corrupt = |what| OpenError::Corrupt { file: segment.path.clone(), offset: end, what };
+        let head = parse_head(with_path(&segment.path, window.get(end, FRAME_BYTES).await)?);
+        let announced = FRAME_BYTES + head.map_or(0, |head| head.body_bytes);
+        let invalid = with_path(&segment.path, window.get(end, announced + SECTOR_BYTES).await)?;
+        if !is_unfinished(invalid, end) && !Mutant::DamagePassesForTornTail.is_active() {
+            return Err(corrupt(format!(
+                "frame {} was written completely, but is invalid",
+                self.next_sequence
+            )));
+        }
+        let mut written_to = end;
         let sequences_max = self.next_sequence + (segment.length - end) / FRAME_BYTES as u64;
         let mut start = end;
-        while start + FRAME_BYTES as u64 <= segment.length {
+        while start < segment.length {
             let chunk = with_path(&segment.path, window.get(start, SCAN_BYTES + FRAME_BYTES - 8).await)?;
+            if is_blank(chunk) {
+                start += SCAN_BYTES as u64;
+                continue;
+            }
+            written_to = start + chunk.len() as u64;
             let candidates: Vec<(u64, UnverifiedHead)> = (0..chunk.len().saturating_sub(FRAME_BYTES - 8))
                 .step_by(8)
                 .filter_map(|at| Some((start + at as u64, parse_head(&chunk[at..])?)))
@@ -366,22 +401,17 @@ impl Replay {
                 if body(bytes, segment.generation).is_none() {
                     continue;
                 }
-                torn = true;
                 self.epoch_seen = self.epoch_seen.max(head.epoch);
                 if head.watermark >= self.next_sequence {
-                    return Err(OpenError::Corrupt {
-                        file: segment.path.clone(),
-                        offset: end,
-                        what: format!(
-                            "frame {} is invalid, but frame {} at offset {at} records it as durable",
-                            self.next_sequence, head.sequence
-                        ),
-                    });
+                    return Err(corrupt(format!(
+                        "frame {} is invalid, but frame {} at offset {at} records it as durable",
+                        self.next_sequence, head.sequence
+                    )));
                 }
             }
             start += SCAN_BYTES as u64;
         }
-        Ok(torn)
+        Ok(written_to)
     }
 
     /// Checks that the first entry follows the last purged one, which detects missing leading segments.

@@ -31,7 +31,7 @@ pub(crate) async fn first_corrupt_segment<E: Env>(
         generation = segment.generation;
         last = last.max(segment.last_index());
         let Err(error) = verify_segment::<E>(&segment, next_sequence, pause).await else { continue };
-        // Ignore the error if the segment was recycled in the meantime.
+        // Ignore the error if the segment was retired in the meantime.
         if shared.view().segments.contains_key(&generation) {
             return Some(DamagedSegment { last, error });
         }

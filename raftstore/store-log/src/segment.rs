@@ -1,8 +1,8 @@
-//! Segment files: naming, preallocation, activation and recycling. The counterpart of the preallocation is
+//! Segment files: naming, preallocation, activation and removal. The counterpart of the preallocation is
 //! `file_pipeline.go` in etcd's `wal` package.
 //!
 //! A segment in use is named `GENERATION.seg`. A preallocated segment, or *spare*, is named `NUMBER.spare`
-//! and was completely written (with zeros, or by its previous use) and synced before it got that name.
+//! and was completely written with zeros and synced before it got that name.
 //! `NUMBER.new` is a spare that is still being filled.
 
 use std::io;
@@ -79,7 +79,7 @@ impl<F> Segment<F> {
         self.last_index.fetch_max(index.0, Ordering::Relaxed);
     }
 
-    /// Returns the highest index ever written. The segment can be recycled once that index is purged.
+    /// Returns the highest index ever written. The segment can be removed once that index is purged.
     pub(crate) fn last_index(&self) -> LogIndex {
         LogIndex(self.last_index.load(Ordering::Relaxed))
     }
@@ -201,22 +201,11 @@ pub(crate) async fn begin<E: Env>(
     Ok(Arc::new(Segment::new(path, header, file)))
 }
 
-/// Retires a segment: renames it to the spare `number`, or removes it if `number` is `None`. Segments must be
-/// retired one at a time, oldest first, so that a crash cannot leave a gap in the generations.
-pub(crate) async fn retire<E: Env>(
-    env: &E,
-    dir: &Path,
-    path: &Path,
-    number: Option<u64>,
-) -> Result<Option<PathBuf>, DiskFailure> {
-    let disk = env.disk();
-    let spare = number.map(|number| spare_path(dir, number));
-    match &spare {
-        Some(spare) => with_path(path, disk.rename(path, spare).await)?,
-        None => with_path(path, disk.remove(path).await)?,
-    }
-    with_path(dir, disk.sync_dir(dir).await)?;
-    Ok(spare)
+/// Durably removes a segment. Segments must be retired one at a time, oldest first, so that a crash cannot leave a
+/// gap in the generations.
+pub(crate) async fn retire<E: Env>(env: &E, dir: &Path, path: &Path) -> Result<(), DiskFailure> {
+    with_path(path, env.disk().remove(path).await)?;
+    with_path(dir, env.disk().sync_dir(dir).await)
 }
 
 /// A sequential reader that buffers one window at a time instead of a whole segment.

@@ -30,6 +30,8 @@ pub(crate) enum Job {
         vote: Vote,
         done: Done,
     },
+    /// Piggybacked on the next write. The vote is already durable, and this only adds that its candidate won.
+    VoteCommitted(Vote),
     /// Piggybacked on the next write. Losing it only slows down the next startup.
     Committed(LogPosition),
     Truncate {
@@ -38,10 +40,6 @@ pub(crate) enum Job {
     },
     Purge {
         up_to: LogPosition,
-        done: Done,
-    },
-    MustCatchUp {
-        value: bool,
         done: Done,
     },
     Close,

@@ -58,11 +58,9 @@ pub struct Recovered {
     pub state: LogState,
     /// The torn tail that this recovery truncated, if any.
     pub torn_tail: Option<TornTail>,
-    /// Whether a torn tail has been truncated since the last [`Log::caught_up`](crate::Log::caught_up).
-    ///
-    /// The lost frames may have been acknowledged and corrupted later, so the member must not vote until it
-    /// has caught up with a leader, or until every voter reports the same condition.
-    pub must_catch_up: bool,
+    /// Whether release 0.2.0 marked the log as possibly lacking entries that it acknowledged. Its member must
+    /// never vote again.
+    pub is_incomplete: bool,
 }
 
 /// The location of a truncated torn tail.
@@ -81,7 +79,7 @@ pub struct LogConfig {
     pub segment_bytes: u64,
     /// The size of the first segment, whose preallocation delays a new member's startup.
     pub first_segment_bytes: u64,
-    /// The number of preallocated segments to keep ready, including recycled ones.
+    /// The number of preallocated segments to keep ready.
     pub spare_segments: usize,
     /// The size of the cache of recent payloads, in bytes. Payloads that are not yet durable are cached
     /// regardless.

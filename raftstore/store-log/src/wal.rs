@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use store_api::LogIndex;
 use store_api::metrics::HistogramSnapshot;
 use store_env::{BootInstant, DiskFile, Env};
-use store_probes::{Mutant, Probe};
+use store_probes::Probe;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::entry_index::{Location, Lookup, OnDisk};
 use crate::frame::{Body, Header, body};
-use crate::recovery::{Replayed, replay};
+use crate::recovery::{self, Replayed, replay};
 use crate::scrub::first_corrupt_segment;
 use crate::segment::{Pace, begin, preallocate};
 use crate::shared::{Done, Job, SegmentOf, Shared, View};
@@ -55,8 +55,6 @@ impl<E: Env> Log<E> {
             "invariant: a segment is larger than its overhead and its offsets fit in 32 bits"
         );
         let mut found = replay(env, dir, &config).await?;
-        let torn = found.torn_tail.is_some();
-        found.meta.must_catch_up |= torn && !Mutant::TornMemberVotes.is_active();
         if let Some(tail) = &found.torn_tail {
             Probe::TornTail.hit();
             tracing::warn!(file = %tail.file.display(), offset = tail.offset, "truncated torn tail of WAL");
@@ -99,6 +97,11 @@ impl<E: Env> Log<E> {
         Ok((Log { inner: Arc::new(Inner { shared, jobs, writer }) }, recovered))
     }
 
+    /// Returns whether `dir` holds a WAL. If not, [`Log::open`] creates one.
+    pub async fn exists(env: &E, dir: &Path) -> Result<bool, OpenError> {
+        Ok(recovery::exists(env.disk(), dir).await?)
+    }
+
     /// Returns the current state, including writes that are not yet durable.
     pub fn state(&self) -> LogState {
         self.inner.shared.view().state()
@@ -107,6 +110,11 @@ impl<E: Env> Log<E> {
     /// Returns the start time of the fsync in progress, if any.
     pub fn syncing_since(&self) -> Option<BootInstant> {
         self.inner.shared.syncs.running_since()
+    }
+
+    /// Returns how long an fsync is expected to take: as long as the latest ones, or the one in progress.
+    pub fn sync_latency(&self) -> Duration {
+        self.inner.shared.syncs.expected(self.inner.shared.env.now())
     }
 
     /// Returns the fsync latency histogram since the WAL was opened.
@@ -171,6 +179,16 @@ impl<E: Env> Log<E> {
         .await
     }
 
+    /// Records that the candidate of the saved vote has won. Like the commit position, this can be lost in a crash.
+    pub async fn commit_vote(&self) -> Result<(), WriteError> {
+        self.submit(|view| {
+            let vote = Vote { committed: true, ..view.vote.unwrap_or_default() };
+            view.vote = Some(vote);
+            Ok(Job::VoteCommitted(vote))
+        })
+        .await
+    }
+
     /// Saves the commit position. It is written after all previously appended entries, with the next batch or
     /// when the writer is idle, so a crash may lose it.
     pub async fn save_committed(&self, committed: LogPosition) -> Result<(), WriteError> {
@@ -192,7 +210,7 @@ impl<E: Env> Log<E> {
     }
 
     /// Durably removes the entries up to and including `up_to`, which a durable snapshot must cover. Segments
-    /// that become empty are recycled.
+    /// that become empty are removed.
     pub async fn purge(&self, up_to: LogPosition) -> Result<(), WriteError> {
         self.durably(|view, done| {
             let up_to = view.purged.map_or(up_to, |purged| purged.max_by_index(up_to));
@@ -201,18 +219,6 @@ impl<E: Env> Log<E> {
             Job::Purge { up_to, done }
         })
         .await
-    }
-
-    /// Durably records that the member has caught up with a leader, so that an earlier torn tail no longer
-    /// keeps it from voting.
-    pub async fn caught_up(&self) -> Result<(), WriteError> {
-        self.durably(|_, done| Job::MustCatchUp { value: false, done }).await
-    }
-
-    /// Durably sets [`Recovered::must_catch_up`], for a log that may lack acknowledged entries for another
-    /// reason than a torn tail.
-    pub async fn require_catch_up(&self) -> Result<(), WriteError> {
-        self.durably(|_, done| Job::MustCatchUp { value: true, done }).await
     }
 
     /// Waits until all earlier writes are durable.
@@ -235,7 +241,7 @@ impl<E: Env> Log<E> {
                 Run::Cached(entry) => entries.push(entry),
                 Run::OnDisk(run) => match run.read(&mut entries).await {
                     Ok(()) => {}
-                    // The segment may have been recycled during the read.
+                    // The entries may have been purged during the read.
                     Err(error) => return Err(self.purged(first).unwrap_or(error)),
                 },
             }
@@ -373,7 +379,7 @@ fn recovered<F>(found: &Replayed<F>) -> Recovered {
             committed: found.meta.committed,
         },
         torn_tail: found.torn_tail.clone(),
-        must_catch_up: found.meta.must_catch_up,
+        is_incomplete: found.meta.is_incomplete,
     }
 }
 

@@ -1,5 +1,5 @@
 //! The WAL writer task. It does group commit: drains the queue into one write and one fsync, then completes
-//! the requests. It also rotates, preallocates and recycles segments.
+//! the requests. It also rotates, preallocates and retires segments.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -66,7 +66,8 @@ pub(crate) struct Writer<E: Env> {
     /// The deadline for recording the watermark, unless another write records it first. `None` if it is up to
     /// date.
     watermark_due: Option<InstantOf<E>>,
-    committed_unwritten: bool,
+    /// Whether the metadata has changed in a way that need not be durable, and no frame records that yet.
+    meta_unwritten: bool,
     /// Awaited when the next segment is needed, and at shutdown.
     preallocation: Option<Preallocation<E>>,
     /// Whether preallocation has failed since the current segment was started.
@@ -99,7 +100,7 @@ impl<E: Env> Writer<E> {
             durable: at.next_sequence - 1,
             at,
             watermark_due: None,
-            committed_unwritten: false,
+            meta_unwritten: false,
             preallocation: None,
             preallocation_failed: false,
             batch: Batch::default(),
@@ -194,23 +195,17 @@ impl<E: Env> Writer<E> {
             }
             Job::Vote { vote, done } => {
                 self.current = Some(done);
-                let before = self.at.meta.vote.replace(vote);
+                self.at.meta.vote = Some(vote);
                 self.put(&Body::Vote(vote)).await?;
-                // Damage to the last write passes for a torn tail. Lost entries are fetched again, but a forgotten
-                // vote could be cast twice, so a second write marks it as durable before it takes effect.
-                if before.is_none_or(|before| (before.term, before.voted_for) != (vote.term, vote.voted_for))
-                {
-                    self.flush().await?;
-                    self.put(&Body::Watermark).await?;
-                }
                 self.complete_with_batch();
+            }
+            Job::VoteCommitted(vote) => {
+                self.at.meta.vote = Some(vote);
+                self.write_meta_soon();
             }
             Job::Committed(position) => {
                 self.at.meta.committed = Some(position);
-                self.committed_unwritten = true;
-                if self.watermark_due.is_none() {
-                    self.watermark_due = Some(self.watermark_time());
-                }
+                self.write_meta_soon();
             }
             Job::Truncate { after, done } => {
                 self.current = Some(done);
@@ -223,17 +218,18 @@ impl<E: Env> Writer<E> {
                 self.put(&Body::Purged(up_to)).await?;
                 self.complete_with_batch();
                 self.flush().await?;
-                self.recycle().await?;
-            }
-            Job::MustCatchUp { value, done } => {
-                self.current = Some(done);
-                self.at.meta.must_catch_up = value;
-                self.put(&Body::Meta(self.at.meta)).await?;
-                self.complete_with_batch();
+                self.retire_purged().await?;
             }
             Job::Close => {}
         }
         Ok(())
+    }
+
+    fn write_meta_soon(&mut self) {
+        self.meta_unwritten = true;
+        if self.watermark_due.is_none() {
+            self.watermark_due = Some(self.watermark_time());
+        }
     }
 
     /// Ties the completion of the current job to the batch, once all its frames have been added.
@@ -255,7 +251,7 @@ impl<E: Env> Writer<E> {
         let offset = self.at.position + self.batch.bytes.len() as u64;
         let head =
             FrameHead { sequence: self.at.next_sequence, watermark: self.durable, epoch: self.at.epoch };
-        put_frame(&mut self.batch.bytes, self.at.segment.generation, head, body);
+        put_frame(&mut self.batch.bytes, self.at.segment.generation, offset, head, body);
         self.at.next_sequence += 1;
         self.batch.frames += 1;
         u32::try_from(offset).expect("invariant: a segment is shorter than 4 GiB")
@@ -266,14 +262,12 @@ impl<E: Env> Writer<E> {
         if self.batch.frames == 0 {
             return Ok(());
         }
-        if self.committed_unwritten
-            && let Some(committed) = self.at.meta.committed
-        {
-            let body = Body::Committed(committed);
+        if self.meta_unwritten {
+            let body = Body::Meta(self.at.meta);
             let needed = (self.batch.bytes.len() + body.frame_bytes() + TERMINATOR_BYTES) as u64;
             if self.at.position + needed <= self.at.segment.length {
                 self.put_in_current_segment(&body);
-                self.committed_unwritten = false;
+                self.meta_unwritten = false;
             }
         }
         let written = self.batch.bytes.len() as u64;
@@ -320,7 +314,7 @@ impl<E: Env> Writer<E> {
     async fn write_watermark(&mut self) -> Result<(), DiskFailure> {
         self.put(&Body::Watermark).await?;
         self.flush().await?;
-        if !self.committed_unwritten {
+        if !self.meta_unwritten {
             self.watermark_due = None;
         }
         Ok(())
@@ -423,9 +417,9 @@ impl<E: Env> Writer<E> {
             Some(Preallocation { task: E::Runtime::spawn(work), pace, growth: (InstantOf::<E>::now(), 0) });
     }
 
-    /// Recycles the oldest segments whose entries are all purged. Only the durable purge position counts, not
+    /// Removes the oldest segments whose entries are all purged. Only the durable purge position counts, not
     /// later purges or truncations that exist only in memory.
-    async fn recycle(&mut self) -> Result<(), DiskFailure> {
+    async fn retire_purged(&mut self) -> Result<(), DiskFailure> {
         let Some(purged) = self.at.meta.purged else { return Ok(()) };
         loop {
             let oldest = match self.shared.view().segments.first_key_value() {
@@ -436,15 +430,9 @@ impl<E: Env> Writer<E> {
                 }
                 _ => return Ok(()),
             };
-            let shared = self.shared.clone();
-            let number = (self.wants_spare() && oldest.length == shared.config.segment_bytes)
-                .then_some(self.at.next_spare);
-            self.at.next_spare += 1;
-            shared.view().segments.remove(&oldest.generation);
+            self.shared.view().segments.remove(&oldest.generation);
             Probe::SegmentRetired.hit();
-            if let Some(path) = retire(&shared.env, &shared.dir, &oldest.path, number).await? {
-                self.at.spares.push_back(PreallocatedSegment { path, length: oldest.length });
-            }
+            retire(&self.shared.env, &self.shared.dir, &oldest.path).await?;
         }
     }
 }
@@ -477,9 +465,8 @@ fn reject(job: Job, reason: &str) {
         Job::Append { done, .. }
         | Job::Vote { done, .. }
         | Job::Truncate { done, .. }
-        | Job::Purge { done, .. }
-        | Job::MustCatchUp { done, .. } => done(Err(io::Error::other(reason.to_owned()))),
-        Job::Committed(_) | Job::Close => {}
+        | Job::Purge { done, .. } => done(Err(io::Error::other(reason.to_owned()))),
+        Job::VoteCommitted(_) | Job::Committed(_) | Job::Close => {}
     }
 }
 

@@ -1,4 +1,4 @@
-//! WAL recovery tests against real files: torn writes, corruption, missing segments and recycling.
+//! WAL recovery tests against real files: torn writes, corruption, and missing segments.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -104,7 +104,7 @@ fn difference(
 async fn completed_writes_survive_reopening() -> TestResult {
     let dir = tempfile::tempdir()?;
     let (log, fresh) = open(dir.path()).await?;
-    assert_eq!(fresh, Recovered { state: Default::default(), torn_tail: None, must_catch_up: false });
+    assert_eq!(fresh, Recovered { state: Default::default(), torn_tail: None, is_incomplete: false });
     let vote = Vote { term: Term(7), voted_for: Some(MemberId(3)), committed: true };
     append(&log, (0..40).map(|index| entry(index, 3000)).collect()).await?;
     log.save_vote(Vote { term: Term(6), ..Vote::default() }).await?;
@@ -120,7 +120,7 @@ async fn completed_writes_survive_reopening() -> TestResult {
 
     for _ in 0..3 {
         let (log, recovered) = open(dir.path()).await?;
-        assert_eq!(recovered, Recovered { state, torn_tail: None, must_catch_up: false });
+        assert_eq!(recovered, Recovered { state, torn_tail: None, is_incomplete: false });
         assert_eq!(recovered.state.vote, Some(vote));
         assert_eq!(recovered.state.committed, Some(position(30)));
         let mut expected: Vec<LogEntry> = (5..36).map(|index| entry(index, 3000)).collect();
@@ -140,26 +140,27 @@ async fn torn_batch_is_truncated_at_the_last_valid_frame() -> TestResult {
     let (log, _) = open(dir.path()).await?;
     append(&log, vec![entry(0, 100), entry(1, 300)]).await?;
     let before = files(dir.path())?;
-    append(&log, vec![entry(2, 50), entry(3, 1), entry(4, 200)]).await?;
+    append(&log, vec![entry(2, 700), entry(3, 1), entry(4, 1200)]).await?;
     let after = files(dir.path())?;
     log.close().await;
     drop(log);
     let (path, batch) = difference(&before, &after);
 
     let mut recovered_counts = Vec::new();
-    for torn_at in batch.clone().step_by(3).chain([batch.end]) {
+    let sectors: Vec<usize> = (batch.start / 512..batch.end.div_ceil(512)).collect();
+    for written in 0..1_u32 << sectors.len() {
         let mut torn = before.clone();
         let file = torn.get_mut(&path).expect("the segment exists");
-        file[batch.start..torn_at].copy_from_slice(&after[&path][batch.start..torn_at]);
+        for (_, sector) in sectors.iter().enumerate().filter(|(bit, _)| written & (1 << bit) != 0) {
+            file[sector * 512..][..512].copy_from_slice(&after[&path][sector * 512..][..512]);
+        }
         restore(dir.path(), &torn)?;
 
-        let (log, recovered) = open(dir.path()).await?;
+        let (log, _) = open(dir.path()).await?;
         let entries = read(&log, 0..10).await?;
         let expected: Vec<LogEntry> =
-            [entry(0, 100), entry(1, 300), entry(2, 50), entry(3, 1), entry(4, 200)].into();
-        assert!(expected.starts_with(&entries) && entries.len() >= 2, "torn at {torn_at}");
-        let cut = torn_at > batch.start && recovered.torn_tail.is_some();
-        assert_eq!(recovered.must_catch_up, cut, "torn at {torn_at}");
+            [entry(0, 100), entry(1, 300), entry(2, 700), entry(3, 1), entry(4, 1200)].into();
+        assert!(expected.starts_with(&entries) && entries.len() >= 2, "sectors {written:b}");
         recovered_counts.push(entries.len());
 
         // Discarded frames must not reappear, even if a new write ends exactly where one of them starts.
@@ -169,60 +170,31 @@ async fn torn_batch_is_truncated_at_the_last_valid_frame() -> TestResult {
         drop(log);
         let (log, again) = open(dir.path()).await?;
         assert_eq!(again.torn_tail, None);
-        assert_eq!(again.must_catch_up, cut, "caught_up was not called");
         assert_eq!(again.state.last, Some(position(next)));
-        log.caught_up().await?;
-        log.close().await;
-        drop(log);
-        let (log, caught_up) = open(dir.path()).await?;
-        assert!(!caught_up.must_catch_up);
         log.close().await;
     }
-    assert!(recovered_counts.is_sorted(), "{recovered_counts:?}");
     assert_eq!((recovered_counts.first(), recovered_counts.last()), (Some(&2), Some(&5)));
     Ok(())
 }
 
-/// The first of two frames is lost. Recovery writes a frame of the same length in its place, and the power
-/// fails again before the zero terminator after it reaches the disk.
+/// No later write records the last one as durable, but it was acknowledged.
 #[tokio::test]
-async fn discarded_frames_are_not_replayed_by_a_later_recovery() -> TestResult {
-    const FRAME: usize = 104;
+async fn corruption_of_the_last_write_is_not_a_torn_tail() -> TestResult {
     let dir = tempfile::tempdir()?;
     let (log, _) = open(dir.path()).await?;
-    append(&log, vec![entry(0, 9), entry(1, 9)]).await?;
-    log.purge(position(0)).await?;
-    log.save_committed(position(1)).await?;
-    log.save_vote(Vote { term: Term(1), voted_for: Some(MemberId(2)), committed: true }).await?;
     let before = files(dir.path())?;
-    append(&log, vec![entry(2, FRAME - 56), entry(3, FRAME - 56)]).await?;
-    let mut torn = files(dir.path())?;
+    let zeros = LogEntry { position: position(0), payload: [vec![0; 1500], vec![1; 4]].concat().into() };
+    append(&log, vec![zeros]).await?;
+    let after = files(dir.path())?;
     log.close().await;
     drop(log);
-    let (path, batch) = difference(&before, &torn);
-    let first = batch.start..batch.start + FRAME;
-    torn.get_mut(&path).expect("the segment exists")[first.clone()].fill(0);
-    restore(dir.path(), &torn)?;
-
-    let (log, recovered) = open(dir.path()).await?;
-    assert_eq!(recovered.state.last, Some(position(1)));
-    assert!(recovered.must_catch_up);
-    let mut again = files(dir.path())?;
-    log.close().await;
-    drop(log);
-    let (file, left) = (again.get_mut(&path).expect("the segment exists"), &torn[&path]);
-    assert_ne!(
-        file[first.end - 8..first.end],
-        [0; 8],
-        "the epoch's first frame overwrites the lost frame exactly"
-    );
-    file[first.end..].copy_from_slice(&left[first.end..]);
-    restore(dir.path(), &again)?;
-
-    let (log, recovered) = open(dir.path()).await?;
-    assert_eq!(recovered.state.last, Some(position(1)));
-    append(&log, vec![entry(2, 1)]).await?;
-    log.close().await;
+    let (path, last) = difference(&before, &after);
+    for at in (last.start..last.start + 32).chain(last.step_by(100)) {
+        let mut damaged = after.clone();
+        damaged.get_mut(&path).expect("the segment exists")[at] ^= 0x04;
+        restore(dir.path(), &damaged)?;
+        assert!(matches!(open(dir.path()).await, Err(OpenError::Corrupt { .. })), "byte {at}");
+    }
     Ok(())
 }
 
@@ -315,7 +287,7 @@ async fn missing_newest_segment_or_directory_fails_recovery() -> TestResult {
 }
 
 #[tokio::test]
-async fn segment_from_an_earlier_run_must_catch_up() -> TestResult {
+async fn segment_from_an_earlier_run_fails_recovery() -> TestResult {
     let dir = tempfile::tempdir()?;
     let mut copies = Vec::new();
     for index in 0..2 {
@@ -325,9 +297,7 @@ async fn segment_from_an_earlier_run_must_catch_up() -> TestResult {
         copies.push(files(dir.path())?);
     }
     copies[0].iter().try_for_each(|(path, bytes)| fs::write(path, bytes))?;
-    let (log, recovered) = open(dir.path()).await?;
-    assert_eq!((recovered.state.last, recovered.must_catch_up), (Some(position(0)), true));
-    log.close().await;
+    assert!(matches!(open(dir.path()).await, Err(OpenError::Corrupt { .. })));
     Ok(())
 }
 
@@ -344,7 +314,7 @@ async fn outdated_or_invalid_extent_never_rejects_an_intact_log() -> TestResult 
     for extent in [outdated, Vec::new(), vec![0xff; 20], vec![0; 20]] {
         fs::write(&path, extent)?;
         let (log, recovered) = open(dir.path()).await?;
-        assert_eq!((recovered.state.last, recovered.must_catch_up), (Some(position(39)), false));
+        assert_eq!(recovered.state.last, Some(position(39)));
         log.close().await;
     }
     Ok(())
@@ -372,7 +342,7 @@ async fn scrub_finds_a_corrupt_sealed_segment_and_purge_removes_it() -> TestResu
         "{error}"
     );
     log.purge(position(damaged.last.0)).await?;
-    // Segments are recycled after the purge has returned.
+    // Segments are removed after the purge has returned.
     while log.scrub(Duration::ZERO).await.is_some() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -385,7 +355,7 @@ async fn scrub_finds_a_corrupt_sealed_segment_and_purge_removes_it() -> TestResu
 }
 
 #[tokio::test]
-async fn recycled_segments_never_replay_stale_frames() -> TestResult {
+async fn purged_segments_are_removed() -> TestResult {
     let dir = tempfile::tempdir()?;
     let mut index: u64 = 0;
     for round in 0..6 {

@@ -12,12 +12,12 @@ pub enum Mutant {
     RecoveryTrustsPageCache,
     /// Recovery does not notice that the newest WAL segment is missing.
     LostSegmentIgnored,
-    /// A member that truncated a torn tail votes at once.
-    TornMemberVotes,
-    /// An empty member votes without a confirmed bootstrap.
-    EmptyMemberVotes,
-    /// The leader does not resend entries that a follower has lost.
-    NoLogReversion,
+    /// Recovery truncates a frame that was written completely and damaged later.
+    DamagePassesForTornTail,
+    /// A member that lost its data answers requests that are meant for its earlier incarnation.
+    IncarnationIgnored,
+    /// A member votes while its promise to a leader lasts.
+    PromiseIgnored,
     /// A snapshot transfer starts over after a lost chunk.
     SnapshotTransferRestarts,
     /// Snapshots hold the initial membership instead of the current one.
@@ -40,8 +40,8 @@ pub enum Mutant {
     ReadIndexWithoutQuorum,
     /// One follower's acknowledgment renews the leader lease, whatever the number of voters.
     LeaseWithoutQuorum,
-    /// A member ignores its configured election timeout.
-    TimeoutOverrideIgnored,
+    /// The election timeout stays at its minimum.
+    TimeoutIgnoresLatency,
     /// Each lapse of the leader lease restarts all store leases.
     LapseResetsDeadlines,
     /// Each check revokes only one expired store lease.

@@ -15,7 +15,7 @@ use store_mvcc::{Archive, Mvcc, Pin, View, WatchHub};
 
 use crate::encoding::envelope::FEATURE_LEVEL;
 use crate::encoding::raft_types::{SnapshotMeta, StoredMembership};
-use crate::encoding::raft_values::{MembershipWire, PositionWire};
+use crate::encoding::raft_values::{MembershipWire, PositionWire, founding_membership};
 use crate::error::StartError;
 use crate::local_store::LocalStore;
 use crate::storage::data_dir::{self, LOG_DIR};
@@ -79,7 +79,7 @@ pub(crate) struct DataDirContents {
     pub(crate) terms: Vec<(LogIndex, Term)>,
     /// The revision after the last entry known to be committed.
     pub(crate) committed_revision: Revision,
-    pub(crate) must_catch_up: bool,
+    pub(crate) is_incomplete: bool,
     /// The last entry covered by the snapshot.
     pub(crate) snapshot_at: LogIndex,
 }
@@ -142,7 +142,7 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<DataDirContents, StartError>
         membership,
         terms,
         committed_revision,
-        must_catch_up: recovered.must_catch_up,
+        is_incomplete: recovered.is_incomplete,
         snapshot_at,
     })
 }
@@ -159,11 +159,7 @@ pub async fn restore<E: Env>(env: &E, state: &Mvcc, members: &[Member]) -> io::R
     }
     let view = state.view();
     let at = applied_log_id(view.applied());
-    let membership = MembershipWire {
-        voters: vec![members.iter().map(|member| member.id).collect()],
-        members: members.iter().map(|member| (member.id, member.clone())).collect(),
-    };
-    let membership = membership.into_membership().map_err(io::Error::other)?;
+    let membership = founding_membership(members).map_err(io::Error::other)?;
     let extra = ExtraState {
         membership: StoredMembership::new(at, membership),
         window: DedupWindow::default(),

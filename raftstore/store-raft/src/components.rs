@@ -6,10 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use store_env::Env;
 
-use crate::leadership::catch_up::VoteGuard;
-use crate::leadership::election_timeout::ElectionTimeouts;
 use crate::leadership::status::Leadership;
-use crate::leadership::timeout_override::Promises;
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::membership::change::MembershipChanger;
 use crate::read::linearizable::ReadBarrier;
@@ -28,9 +25,6 @@ pub(crate) struct Components<E: Env> {
     pub(crate) forwarded: Arc<ForwardedWrites>,
     pub(crate) reads: Arc<ReadBarrier<E>>,
     pub(crate) leadership: Arc<Leadership<E>>,
-    pub(crate) votes: VoteGuard<E>,
-    pub(crate) promises: Arc<Promises<E>>,
-    pub(crate) timeouts: Arc<ElectionTimeouts<E>>,
     pub(crate) changer: Arc<MembershipChanger<E>>,
     pub(crate) leases: LeaseKeeper<E>,
     pub(crate) disks: DiskMonitor<E>,

@@ -1,16 +1,13 @@
 //! Replica configuration: identity, timeouts, quotas, retention and snapshot policy.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use store_api::election_timeout::DEFAULT_MILLIS;
 use store_api::{Member, MemberId};
+use store_election::{DEFAULT_TIMEOUT, TimeoutOverride};
 use store_log::LogConfig;
 use store_mvcc::ArchiveConfig;
 
 use crate::encoding::envelope::FEATURE_LEVEL;
-use crate::error::StartError;
 
 /// The configuration of one member.
 #[derive(Clone, Debug)]
@@ -29,17 +26,16 @@ pub struct ReplicaConfig {
     /// Whether a member with an empty data directory bootstraps the cluster together with the other initial
     /// members, which must be configured the same way. Otherwise an empty member waits to be added.
     ///
-    /// The cluster is created only once every initial member is running and none of them has any history,
-    /// because an empty member cannot tell on its own whether it is new or has lost its data.
+    /// The first election needs every initial member, because an empty member cannot tell on its own whether
+    /// it is new or has lost its data.
     pub bootstrap: bool,
     /// The highest feature level that this member accepts and reports; at most the level of this release.
     /// Pinning it to the previous release's level during a rolling upgrade keeps a downgrade possible: as
     /// long as one member reports the lower level, nothing is written that the previous release cannot read.
     pub feature_level: u32,
-    /// Raft timeouts, which must be the same on all members. If the cluster has changed its election timeout,
-    /// that value takes precedence and the related timeouts are scaled in proportion.
+    /// Lower bounds of the timeouts, which grow with the latency of the network and the disks.
     pub timings: Timings,
-    /// Timeouts of this member alone, which take precedence over `timings` and over the cluster's setting.
+    /// A fixed election timeout for this member, in place of the one that follows latency.
     pub timeout_override: Option<TimeoutOverride>,
     /// Write-ahead log (WAL) settings.
     pub log: LogConfig,
@@ -103,21 +99,11 @@ impl ReplicaConfig {
 }
 
 /// Raft timeouts.
-///
-/// A follower that loses contact with the leader first waits for `election_max`, during which it rejects vote
-/// requests, and then for a random time between `election_min` and `election_max` before it campaigns. With
-/// three members and the defaults, the first survivor campaigns after 460 to about 590 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timings {
-    /// Heartbeat interval, and the timeout of a heartbeat RPC.
-    pub heartbeat: Duration,
-    /// Lower bound of the randomized election timeout. Must exceed `heartbeat`. It is also the timeout of a vote
-    /// request, so no leader is elected unless it covers a round trip and the two syncs of a vote.
-    pub election_min: Duration,
-    /// Upper bound of the randomized election timeout, and the time for which a follower rejects vote
-    /// requests after hearing from the leader. The leader lease lasts half as long.
-    pub election_max: Duration,
-    /// Timeout of an RPC that carries log entries or a snapshot chunk.
+    /// The shortest election timeout: the time without a heartbeat after which a follower campaigns.
+    pub election_timeout: Duration,
+    /// The shortest timeout of an RPC that carries log entries or a snapshot chunk.
     pub transfer_timeout: Duration,
     /// Time allowed for the receiver to install a snapshot.
     pub install_timeout: Duration,
@@ -126,101 +112,11 @@ pub struct Timings {
 impl Default for Timings {
     fn default() -> Timings {
         Timings {
-            heartbeat: Duration::from_millis(60),
-            election_min: Duration::from_millis(130),
-            election_max: Duration::from_millis(DEFAULT_MILLIS.into()),
+            election_timeout: DEFAULT_TIMEOUT,
             transfer_timeout: Duration::from_secs(2),
             install_timeout: Duration::from_secs(60),
         }
     }
-}
-
-impl Timings {
-    /// Returns the leader lease duration, measured from the send time of a heartbeat that a quorum
-    /// acknowledged.
-    pub fn lease(&self) -> Duration {
-        self.election_max / 2
-    }
-
-    /// Returns `election_max` in milliseconds.
-    pub(crate) fn election_millis(&self) -> u32 {
-        u32::try_from(self.election_max.as_millis()).unwrap_or(u32::MAX)
-    }
-
-    /// Returns these timings with `election_max` set to `millis`, and `heartbeat` and `election_min` scaled
-    /// in proportion.
-    pub(crate) fn with_election(&self, millis: u32) -> Timings {
-        let scale = |time: Duration| time * millis / self.election_millis().max(1);
-        Timings {
-            heartbeat: scale(self.heartbeat),
-            election_min: scale(self.election_min),
-            election_max: Duration::from_millis(millis.into()),
-            ..self.clone()
-        }
-    }
-
-    /// Returns these timings with the election timeout of `timeouts`.
-    ///
-    /// openraft uses its heartbeat interval as the timeout of a heartbeat too, so a short interval would rule
-    /// out a distant member. It therefore gets the longest round trip with which a lease can be held, and
-    /// [`crate::leadership::timeout_override::send_heartbeats`] keeps the requested interval.
-    pub(crate) fn with_override(&self, timeouts: TimeoutOverride) -> Timings {
-        let election = timeouts.election;
-        Timings {
-            heartbeat: election / 3,
-            election_min: election * 3 / 8,
-            election_max: election,
-            ..self.clone()
-        }
-    }
-
-    /// Returns the timeout for an operation that takes a few round trips: `on_lan`, or the election timeout if
-    /// that is longer.
-    pub(crate) fn scaled(&self, on_lan: Duration) -> Duration {
-        on_lan.max(self.election_max)
-    }
-}
-
-/// The election timeout and heartbeat interval of one member. The etcd counterparts are `--election-timeout`
-/// and `--heartbeat-interval`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TimeoutOverride {
-    pub(crate) election: Duration,
-    pub(crate) heartbeat: Duration,
-}
-
-impl TimeoutOverride {
-    /// Valid election timeouts, in milliseconds. The upper limit is etcd's.
-    pub(crate) const MILLIS_RANGE: RangeInclusive<u32> = 50..=50_000;
-
-    /// Validates timeouts in milliseconds. A missing one follows from the other by etcd's default ratio of ten.
-    /// Returns `None` if both are missing.
-    pub fn from_millis(election: Option<u32>, heartbeat: Option<u32>) -> Result<Option<Self>, StartError> {
-        let derived = heartbeat.map(|heartbeat| heartbeat.saturating_mul(10).max(DEFAULT_MILLIS));
-        let Some(election) = election.or(derived) else { return Ok(None) };
-        let heartbeat = heartbeat.unwrap_or(election / 10);
-        let (min, max) = Self::MILLIS_RANGE.into_inner();
-        if !Self::MILLIS_RANGE.contains(&election) {
-            let reason = format!("the election timeout must be between {min} and {max} ms, got {election}");
-            return Err(StartError::Config(reason));
-        }
-        if !(1..=election / 5).contains(&heartbeat) {
-            return Err(StartError::Config(format!(
-                "the heartbeat interval must be between 1 ms and a fifth of the election timeout of {election} \
-                 ms, got {heartbeat}"
-            )));
-        }
-        let [election, heartbeat] = [election, heartbeat].map(|millis| Duration::from_millis(millis.into()));
-        Ok(Some(TimeoutOverride { election, heartbeat }))
-    }
-}
-
-/// A versioned election timeout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ElectionProfile {
-    /// Incremented on each change. Version 0 is the timeout in the members' configuration.
-    pub(crate) version: u64,
-    pub(crate) election_millis: u32,
 }
 
 /// Auto-compaction policy: the limits on how much history is retained.
@@ -301,32 +197,6 @@ impl Default for SnapshotConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn heartbeat_stays_below_every_allowed_election_timeout() {
-        let timings = Timings::default();
-        assert_eq!(timings.with_election(DEFAULT_MILLIS), timings);
-        for millis in store_api::election_timeout::MILLIS_RANGE {
-            let Timings { heartbeat, election_min, election_max, .. } = timings.with_election(millis);
-            // openraft has millisecond resolution.
-            assert!(heartbeat.as_millis() < election_min.as_millis() && election_min < election_max);
-        }
-    }
-
-    #[test]
-    fn override_is_completed_and_validated() {
-        let millis = |election, heartbeat| {
-            let timeouts = TimeoutOverride::from_millis(election, heartbeat).ok()?;
-            Some(timeouts.map(|timeouts| (timeouts.election.as_millis(), timeouts.heartbeat.as_millis())))
-        };
-        assert_eq!(millis(None, None), Some(None));
-        assert_eq!(millis(Some(1500), None), Some(Some((1500, 150))));
-        assert_eq!(millis(None, Some(100)), Some(Some((1000, 100))));
-        assert_eq!(millis(Some(500), Some(100)), Some(Some((500, 100))));
-        for (election, heartbeat) in [(499, 100), (1000, 0), (50_001, 100), (0, 0)] {
-            assert_eq!(millis(Some(election), Some(heartbeat)), None, "{election} and {heartbeat}");
-        }
-    }
 
     #[test]
     fn configured_address_wins_unless_addresses_are_updatable() {

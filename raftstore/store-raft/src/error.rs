@@ -32,6 +32,9 @@ pub enum StartError {
     /// The cluster contradicted entries that this member committed. The directory may be the only good copy.
     #[error("{0}")]
     Contradicted(String),
+    /// The member was removed from the cluster.
+    #[error("{0}")]
+    Removed(String),
     /// The log could not be opened.
     #[error(transparent)]
     Log(#[from] OpenError),

@@ -7,12 +7,12 @@
 //!
 //! # Invariants
 //! - A write is acknowledged only after a quorum has it on disk and this member has applied it.
-//! - A member that knows its log may be incomplete, or that has none, does not vote. A member never lets a
-//!   leader overwrite entries that it knows to be committed.
+//! - A member that has lost any of its log is another incarnation, whose votes do not count. A member never lets
+//!   a leader overwrite entries that it knows to be committed.
 //! - The applied index and an entry's effects advance atomically.
 //! - A proposal takes effect at most once. Apply looks up its ID in a replicated deduplication window, and
 //!   the proposal expires before the window can forget it.
-//! - Two members never hold the leader lease at the same time. The proof in `leadership::leader_lease` relies
+//! - Two members never hold the leader lease at the same time. The proof in `store-election` relies
 //!   on quorums and heartbeat send times, not on synchronized clocks. The fence relies on no clock at all.
 //! - All disk and wire formats are defined here, never by openraft's own serialization.
 //! - A fatal error stops the replica, and [`Replica::stopped`] returns the reason.
@@ -27,13 +27,13 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`config`], `error`, `deadline` | configuration and basic types |
+//! | [`config`], `error`, `deadline`, `election` | configuration and basic types |
 //! | `encoding` | disk and wire formats |
 //! | `storage` | data directory, WAL, snapshots, state machine, proposal deduplication |
 //! | `state` | the core that all components share |
 //! | `write`, `read` | proposals, batching and quota; ReadIndex and local reads |
-//! | `leadership` | bootstrap, voting restrictions, leader lease, leadership transfer, election timeouts |
-//! | `membership` | membership changes, feature levels |
+//! | `leadership` | heartbeats and pre-votes, leader lease, leadership transfer |
+//! | `membership` | membership changes, naming of incarnations, feature levels |
 //! | `store_leases` | lease renewal and expiry |
 //! | `maintenance` | auto-compaction, snapshot triggers, disk health, scrubbing |
 //! | `components`, `local_store` | the assembled components and the store traits |
@@ -45,6 +45,7 @@ pub mod backup;
 mod components;
 pub mod config;
 mod deadline;
+mod election;
 mod encoding;
 mod error;
 mod leadership;
@@ -60,11 +61,12 @@ mod store_leases;
 pub mod transport;
 mod write;
 
-pub use config::{ReplicaConfig, Retention, SnapshotConfig, TimeoutOverride, Timings};
+pub use config::{ReplicaConfig, Retention, SnapshotConfig, Timings};
 pub use encoding::rpc::ClusterInfo;
 pub use error::{StartError, TransferError};
 pub use replica::Replica;
 pub use storage::data_dir::{claim, owner};
+pub use store_election::{DEFAULT_TIMEOUT, TimeoutOverride};
 
 #[cfg(test)]
 mod tests;

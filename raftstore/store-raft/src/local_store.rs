@@ -21,7 +21,7 @@ use store_env::{Env, PeerNet};
 use tokio::sync::watch;
 
 use crate::components::Components;
-use crate::encoding::rpc::MembershipCall;
+use crate::encoding::rpc::{self, MembershipCall};
 use crate::error::TransferError;
 use crate::leadership::transfer;
 use crate::read::local;
@@ -197,6 +197,10 @@ impl<E: Env> LocalStore<E> {
         let view = state.storage.reader.view();
         let Replication { last_log, matched } = state.replication();
         let (committed, counters) = (state.committed(), self.counters());
+        let leadership = &self.components.leadership;
+        let has_leader = state.leader_id().is_some() && !leadership.is_leaderless();
+        let no_leader = (!has_leader).then(|| leadership.explain_no_leader());
+        let needed_timeout = state.election.timer.lock().needed(state.env.now());
         let receiver = state.raft.metrics();
         let metrics = receiver.borrow_watched();
         let role = match metrics.state {
@@ -215,7 +219,7 @@ impl<E: Env> LocalStore<E> {
             id: state.config.member.id,
             role,
             term: Term(metrics.current_term),
-            leader: self.components.leadership.reported_leader(metrics.current_leader),
+            leader: leadership.reported_leader(metrics.current_leader),
             revision: view.revision(),
             compacted: view.compacted(),
             last_log,
@@ -223,14 +227,16 @@ impl<E: Env> LocalStore<E> {
             state_hash: view.state_hash(),
             members: membership
                 .nodes()
-                .map(|(id, peer)| (state.config.resolve_member(MemberId(*id), &peer.0), kind(id)))
+                .map(|(id, peer)| (state.config.resolve_member(MemberId(*id), &peer.member), kind(id)))
                 .collect(),
             disk_bytes: state.storage.disk_bytes.load(Ordering::Relaxed),
             committed,
             keys: view.key_count(),
             stored_bytes: view.used_bytes(),
             quota_bytes: state.config.quota_bytes,
-            election_millis: state.config.timings.election_millis(),
+            election_millis: rpc::millis(state.election_timeout()),
+            needed_election_millis: rpc::millis(needed_timeout),
+            no_leader,
             counters,
             matched,
         }

@@ -56,8 +56,8 @@ pub struct Survivor {
     pub terms: Vec<(LogIndex, Term)>,
     /// Chain hashes at a sample of revisions.
     pub hashes: Vec<(Revision, u64)>,
-    /// Whether a torn tail was truncated from the log and the member has not caught up since.
-    pub must_catch_up: bool,
+    /// Whether release 0.2.0 marked the log as incomplete, so that the member never votes again.
+    pub is_incomplete: bool,
 }
 
 impl Survivor {
@@ -88,7 +88,7 @@ pub async fn inspect<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
     };
     data_dir::check_quarantine(env).await?;
     let failed = |source| StartError::Io { what: "failed to inspect the state", source };
-    let DataDirContents { state, log, membership, terms, committed_revision, must_catch_up, snapshot_at } =
+    let DataDirContents { state, log, membership, terms, committed_revision, is_incomplete, snapshot_at } =
         backup::read(env).await?;
     let committed = log.committed.map_or(snapshot_at, |committed| committed.index.max(snapshot_at));
     let view = state.view();
@@ -118,7 +118,7 @@ pub async fn inspect<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
         members: membership.members.into_iter().map(|(_, member)| member).collect(),
         terms,
         hashes,
-        must_catch_up,
+        is_incomplete,
     };
     Ok((survivor, state))
 }
@@ -223,8 +223,7 @@ pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan
         return Err(RecoveryError::StillRunning { name, address });
     }
     let all: BTreeSet<MemberId> = chosen.voters.iter().flatten().copied().collect();
-    // A member that truncated its log votes only after all other voters have responded to it.
-    let votes = survivors.iter().filter(|one| !one.must_catch_up || all.is_subset(&survivor_ids));
+    let votes = survivors.iter().filter(|one| !one.is_incomplete);
     let votes: BTreeSet<MemberId> = votes.map(|one| one.member).collect();
     if chosen.voters.iter().all(|set| set.intersection(&votes).count() > set.len() / 2) {
         let survivors = all.intersection(&survivor_ids).count();
@@ -264,7 +263,7 @@ pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan
             chosen.committed
         ));
     }
-    if chosen.must_catch_up {
+    if chosen.is_incomplete {
         warnings.push(format!(
             "a torn tail was truncated from the log of {}, probably after a power loss",
             chosen.name()
@@ -339,7 +338,7 @@ mod tests {
             members: (1..=voters).map(member).collect(),
             terms: vec![(LogIndex(10), Term(1)), (LogIndex(60), Term(term))],
             hashes: vec![(Revision(30), 3), (Revision(40), 4), (Revision(50), id)],
-            must_catch_up: false,
+            is_incomplete: false,
         }
     }
 
@@ -381,8 +380,8 @@ mod tests {
     }
 
     #[test]
-    fn truncated_member_does_not_count_while_a_voter_is_lost() {
-        let torn = || Survivor { must_catch_up: true, ..survivor(1, 3, 70, 2) };
+    fn member_with_an_incomplete_log_does_not_count() {
+        let torn = || Survivor { is_incomplete: true, ..survivor(1, 3, 70, 2) };
         assert!(plan_for(&[torn(), survivor(2, 3, 70, 2)]).is_ok());
         check_rejected(&[torn(), survivor(2, 3, 70, 2), survivor(3, 3, 70, 2)], "3 of 3 voters survive");
     }

@@ -6,23 +6,19 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Raft, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
 use store_api::{ChangeError, Member, MemberId, Operations, StoreHandle, StoreLeaseId, WriteError};
+use store_election::{Timer, Voter};
 use store_env::{Env, PeerNet};
-use store_log::LogState;
 use store_mvcc::{History, MemoryHistory};
-use store_probes::Mutant;
 
 use crate::backup::Backups;
 use crate::components::{Components, FailureCounters};
 use crate::config::ReplicaConfig;
+use crate::election::Election;
+use crate::encoding::raft_values::{LEGACY_INCARNATION, VoteWire, founding_membership, vote_from_stored};
 use crate::encoding::rpc::MembershipCall;
 use crate::error::{StartError, TransferError};
-use crate::leadership::bootstrap;
-use crate::leadership::catch_up::{Stage, VoteGuard, Voting};
-use crate::leadership::election_timeout::ElectionTimeouts;
-use crate::leadership::leader_lease::LeaseTracker;
 use crate::leadership::monitor::{self, MembershipSender};
 use crate::leadership::status::Leadership;
-use crate::leadership::timeout_override::{self, Promises};
 use crate::leadership::transfer;
 use crate::local_store::LocalStore;
 use crate::maintenance::disk_health::DiskMonitor;
@@ -31,8 +27,8 @@ use crate::membership::change::MembershipChanger;
 use crate::membership::feature_negotiation;
 use crate::read::linearizable::{ReadBarrier, ReadRequests};
 use crate::state::ReplicaState;
-use crate::storage::data_dir::{self, check_contradicted, check_identity, check_quarantine};
-use crate::storage::log_store::LogStore;
+use crate::storage::data_dir;
+use crate::storage::log_store::{self, LogStore};
 use crate::storage::{OpenedStorage, Storage};
 use crate::store_leases::expiry;
 use crate::store_leases::keep_alive::LeaseKeeper;
@@ -60,94 +56,57 @@ impl<E: Env> Replica<E> {
     /// `history`, which must belong to this data directory and is rebuilt if it has lost data.
     pub async fn start_with_history(
         env: E,
-        mut config: ReplicaConfig,
+        config: ReplicaConfig,
         history: Arc<dyn History>,
     ) -> Result<Replica<E>, StartError> {
         // Validate the configuration before claiming the directory.
-        raft_config(&config)?;
-        check_contradicted(&env).await?;
-        check_quarantine(&env).await?;
-        let profile = check_identity(&env, &config).await?;
-        if let Some(profile) = profile {
-            config.timings = config.timings.with_election(profile.election_millis);
-        }
-        config.timeout_override.take_if(|_| Mutant::TimeoutOverrideIgnored.is_active());
-        let cluster_timeout = config.timings.election_max;
-        if let Some(timeouts) = config.timeout_override {
-            tracing::info!(
-                election_timeout = ?timeouts.election,
-                heartbeat_interval = ?timeouts.heartbeat,
-                ?cluster_timeout,
-                "overriding the cluster's election timeout on this member"
-            );
-            config.timings = config.timings.with_override(timeouts);
-        }
-        config.timings.transfer_timeout = config.timings.transfer_timeout.max(config.timings.heartbeat * 3);
-        let mut promised = data_dir::read_promise(&env).await?;
-        let earlier_timeout = promised.max(cluster_timeout);
-        if config.timings.election_max > earlier_timeout {
-            promised = config.timings.election_max;
-            let saved = data_dir::save_promise(&env, promised).await;
-            saved
-                .map_err(|source| StartError::Io { what: "failed to record the election timeout", source })?;
-        }
         let raft_config = raft_config(&config)?;
-        let OpenedStorage { storage, machine, boot, has_run_before, is_empty, must_catch_up } =
+        data_dir::check_markers(&env).await?;
+        let mut incarnation = data_dir::check_identity(&env, &config).await?;
+        let recorded_timeout = data_dir::read_promise(&env).await?;
+        let OpenedStorage { storage, machine, boot, is_empty } =
             Storage::open(&env, &config, history).await?;
-        let stage = bootstrap_stage(&config, is_empty, &storage.log.state());
-        let is_restricted = must_catch_up || stage != Stage::Done;
-        let raft_config = openraft::Config { enable_elect: !is_restricted, ..raft_config };
-        let config = Arc::new(config);
-        let voting = Voting {
-            not_before: has_run_before.then(|| env.now().plus(config.timings.election_max)),
-            must_catch_up,
-            stage,
-            ..Voting::default()
-        };
-        let mut tracker = LeaseTracker::new(config.member.id, config.timings.lease());
-        if has_run_before {
-            tracker.record_leader_contact(env.now());
-            if earlier_timeout > config.timings.election_max {
-                tracker.promise(env.now(), earlier_timeout);
-            }
+        if is_empty && incarnation == LEGACY_INCARNATION {
+            incarnation = data_dir::reincarnate(&env, &config).await?;
         }
+        if is_empty && config.bootstrap {
+            found_cluster(&storage, &config).await?;
+        }
+        let (me, now) = (config.member.id, env.now());
+        let ballot =
+            storage.log.state().vote.and_then(vote_from_stored).map(|vote| VoteWire::of(&vote).ballot());
+        let election = Arc::new(Election {
+            voter: Mutex::new(Voter::start(me, incarnation, ballot, recorded_timeout, now)),
+            timer: Mutex::new(Timer::start(
+                me,
+                config.timings.election_timeout,
+                config.timeout_override,
+                now,
+            )),
+        });
+        let config = Arc::new(config);
         let (queue, proposals) = ProposalQueue::new();
         let context = Arc::new(ClientContext {
             env: env.clone(),
             config: config.clone(),
-            cluster_timeout,
             snapshots: storage.snapshots.clone(),
             progress: storage.progress.clone(),
             membership: MembershipSender::default(),
-            tracker: Arc::new(Mutex::new(tracker)),
+            election: election.clone(),
             forwarded: Arc::default(),
             queue: Arc::new(queue),
         });
-        let log_store = LogStore::new(storage.log.clone(), storage.log_growth.clone());
+        let log_store = LogStore::new(storage.log.clone(), storage.log_growth.clone())
+            .with_election(env.clone(), election.clone());
         let clients = RaftClients { context: context.clone() };
-        let raft = Raft::new(config.member.id.0, Arc::new(raft_config), clients, log_store, machine)
+        let raft = Raft::new(me.0, Arc::new(raft_config), clients, log_store, machine)
             .await
             .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
 
-        let state = Arc::new(ReplicaState::new(env, config, storage, raft));
-        let profile_version = profile.map_or(0, |profile| profile.version);
-        let (components, reads) = assemble(&state, &context, voting, boot, profile_version, promised);
+        let state = Arc::new(ReplicaState::new(env, config, storage, raft, election));
+        let (components, reads) = assemble(&state, &context, boot);
         state.env.net().serve(Arc::new(PeerHandler::new(&components)));
-        if is_empty && state.config.bootstrap && stage == Stage::Done {
-            bootstrap::initialize(&state).await.map_err(|error| StartError::Raft(error.to_string()))?;
-        }
-        let mut tasks = spawn_tasks(&components, context.membership.clone(), reads, proposals);
-        if is_restricted {
-            tasks.push(spawn(&components, |c| async move {
-                bootstrap::run(&c.state, &c.votes).await;
-                c.votes.run().await;
-            }));
-        }
-        if let Some(timeouts) = state.config.timeout_override {
-            tasks.push(spawn(&components, move |c| async move {
-                timeout_override::send_heartbeats(&c.leadership, timeouts.heartbeat).await;
-            }));
-        }
+        let tasks = spawn_tasks(&components, context.membership.clone(), reads, proposals);
         Ok(Replica { components, tasks: Mutex::new(tasks) })
     }
 
@@ -166,9 +125,11 @@ impl<E: Env> Replica<E> {
         Arc::new(LocalStore { components: self.components.clone() })
     }
 
-    /// Returns whether this member withholds its vote because its log may lack entries that it acknowledged.
-    pub fn is_catching_up(&self) -> bool {
-        self.components.votes.stage() != Stage::Done || self.components.votes.must_catch_up()
+    /// Returns whether this member's latest membership names its incarnation, and those of all voters.
+    pub fn is_named(&self) -> bool {
+        let state = &self.components.state;
+        let named = state.membership().get_node(&state.config.member.id.0).and_then(|own| own.incarnation);
+        named == Some(state.election.voter.lock().incarnation()) && !state.is_founding()
     }
 
     /// Waits until the replica stops and returns the reason.
@@ -178,10 +139,10 @@ impl<E: Env> Replica<E> {
         self.components.state.stop_reason().unwrap_or_default()
     }
 
-    /// Completes when the member must restart to apply a new election timeout. The caller should shut it down
-    /// and start it again on the same data directory; until then it keeps running normally.
-    pub async fn restart_requested(&self) {
-        self.components.timeouts.restart_requested().await;
+    /// Hands the leadership to another voter if this member has it, and keeps this member from campaigning. It goes
+    /// on serving until [`Replica::shutdown`]. Waits for a successor for at most five seconds.
+    pub async fn retire(&self) {
+        transfer::retire(&self.components.leadership).await;
     }
 
     /// Stops the replica. Acknowledged writes are on disk, and pending requests fail with `Stopped`.
@@ -231,10 +192,7 @@ impl<E: Env> Replica<E> {
 fn assemble<E: Env>(
     state: &Arc<ReplicaState<E>>,
     context: &ClientContext<E>,
-    voting: Voting,
     boot: u64,
-    profile_version: u64,
-    promised: Duration,
 ) -> (Arc<Components<E>>, ReadRequests) {
     let quota = Arc::new(Quota::new(state.clone()));
     let batcher =
@@ -242,19 +200,11 @@ fn assemble<E: Env>(
     let proposer = Arc::new(Proposer::new(state.clone(), batcher.clone(), boot));
     let (reads, requests) = ReadBarrier::new(state.clone());
     let reads = Arc::new(reads);
-    let leadership = Arc::new(Leadership::new(state.clone(), context.tracker.clone()));
-    let promises = Arc::new(Promises::new(leadership.clone(), context.cluster_timeout, promised));
-    let timeouts = Arc::new(ElectionTimeouts::new(
-        leadership.clone(),
-        proposer.clone(),
-        promises.clone(),
-        profile_version,
-    ));
+    let leadership = Arc::new(Leadership::new(state.clone()));
     let components = Components {
         state: state.clone(),
         forwarded: context.forwarded.clone(),
-        votes: VoteGuard::new(state.clone(), voting),
-        changer: Arc::new(MembershipChanger::new(leadership.clone(), timeouts.clone())),
+        changer: Arc::new(MembershipChanger::new(leadership.clone())),
         leases: LeaseKeeper { state: state.clone(), leadership: leadership.clone(), reads: reads.clone() },
         disks: DiskMonitor::new(leadership.clone(), quota),
         failures: FailureCounters::default(),
@@ -262,8 +212,6 @@ fn assemble<E: Env>(
         batcher,
         reads,
         leadership,
-        promises,
-        timeouts,
     };
     (Arc::new(components), requests)
 }
@@ -276,15 +224,14 @@ fn spawn_tasks<E: Env>(
     proposals: ProposalReceiver,
 ) -> Vec<TaskOf<E>> {
     vec![
-        spawn(components, |c| async move { monitor::run(&c.leadership, &c.votes, &membership).await }),
-        spawn(components, |c| async move {
-            main_loop::run(&c.leadership, &c.proposer, &c.changer, &c.disks).await
-        }),
+        spawn(components, |c| async move { monitor::run(&c.leadership, &membership).await }),
+        spawn(components, |c| async move { main_loop::run(&c.leadership, &c.proposer, &c.disks).await }),
         spawn(components, |c| async move { c.disks.run().await }),
         spawn(components, |c| async move { history_archive::run(&c.state).await }),
         spawn(components, |c| async move { scrub::run(&c.leadership).await }),
         spawn(components, |c| async move { corruption_check::run(&c.leadership).await }),
-        spawn(components, |c| async move { c.timeouts.run().await }),
+        spawn(components, |c| async move { monitor::record_timeouts(&c.state).await }),
+        spawn(components, |c| async move { c.changer.run().await }),
         spawn(components, |c| async move { feature_negotiation::run(&c.state).await }),
         spawn(components, |c| async move { c.reads.run(reads).await }),
         spawn(components, |c| async move { c.batcher.run(proposals).await }),
@@ -307,16 +254,17 @@ where
     })
 }
 
-/// Returns how far this member has come in the bootstrap. The only member of a cluster needs no confirmation.
-fn bootstrap_stage(config: &ReplicaConfig, is_empty: bool, log: &LogState) -> Stage {
-    match log.last {
-        None if is_empty && !config.bootstrap => Stage::Joining,
-        _ if !config.bootstrap || config.initial_members.len() == 1 => Stage::Done,
-        None if Mutant::EmptyMemberVotes.is_active() => Stage::Done,
-        None if is_empty => Stage::Empty,
-        Some(last) if last.term.0 == 0 => Stage::Initialized,
-        _ => Stage::Done,
-    }
+/// Writes the initial membership. If the cluster exists already, this member lost its data, and its leader says so.
+async fn found_cluster<E: Env>(storage: &Storage<E>, config: &ReplicaConfig) -> Result<(), StartError> {
+    // Each member publishes its own client URL later.
+    let unpublished = |member: &Member| Member { client_url: String::new(), ..member.clone() };
+    let members: Vec<Member> = config.initial_members.iter().map(unpublished).collect();
+    let membership = founding_membership(&members).map_err(|error| StartError::Config(error.to_string()))?;
+    let written = log_store::initialize(&storage.log, membership).await;
+    written.map_err(|error| StartError::Io {
+        what: "failed to write the initial membership",
+        source: error.into(),
+    })
 }
 
 fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {
@@ -327,9 +275,15 @@ fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let raft = openraft::Config {
         cluster_name: config.cluster_id.clone(),
-        heartbeat_interval: ms(timings.heartbeat),
-        election_timeout_min: ms(timings.election_min),
-        election_timeout_max: ms(timings.election_max),
+        // `leadership::heartbeat` decides when to send heartbeats and to campaign, because openraft cannot change
+        // its timeouts while it runs. These only limit how long it waits for the reply to a heartbeat, for that to
+        // a vote request, and for a quorum before it rejects writes.
+        enable_tick: false,
+        enable_heartbeat: false,
+        enable_elect: false,
+        heartbeat_interval: 5_000,
+        election_timeout_min: 30_000,
+        election_timeout_max: 60_000,
         install_snapshot_timeout: ms(timings.install_timeout),
         max_payload_entries: 512,
         // Replicate from the log for as long as it has the entries that a follower needs.
@@ -339,14 +293,9 @@ fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {
         max_in_snapshot_log_to_keep: config.snapshots.entries_kept,
         purge_batch_size: 64,
         snapshot_max_chunk_size: config.snapshots.chunk_bytes as u64,
-        // A follower's log becomes shorter when it truncates a torn tail. Without this, the leader would
-        // never send it the lost entries again.
-        allow_log_reversion: Some(!Mutant::NoLogReversion.is_active()),
-        enable_pre_vote: Some(true),
+        // A follower's log becomes shorter if it starts from an older copy. openraft would panic.
+        allow_log_reversion: Some(true),
         enable_leader_restore: Some(false),
-        // A leader that can send but not receive pauses its heartbeats, so that the others can elect a
-        // reachable one. A follower campaigns after up to twice `election_max` and a tick, so the pause is longer.
-        quorum_loss_probe_interval: Some(3 * ms(timings.election_max)),
         // openraft would transfer leadership without giving up the leader lease first.
         removed_leader_step_down: StepDownPolicy::Never,
         backoff: "20ms 40ms ...200ms".to_owned(),

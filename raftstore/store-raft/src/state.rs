@@ -17,6 +17,7 @@ use store_env::{Env, PeerMethod, PeerNet};
 use tokio::sync::oneshot;
 
 use crate::config::ReplicaConfig;
+use crate::election::Election;
 use crate::encoding::raft_types::{Config, StoredMembership};
 use crate::encoding::raft_values::log_index;
 use crate::encoding::rpc;
@@ -31,6 +32,7 @@ pub(crate) struct ReplicaState<E: Env> {
     pub(crate) config: Arc<ReplicaConfig>,
     pub(crate) storage: Storage<E>,
     pub(crate) raft: RaftHandle<E>,
+    pub(crate) election: Arc<Election>,
     stop: Mutex<Stop>,
 }
 
@@ -57,8 +59,14 @@ pub(crate) struct Replication {
 }
 
 impl<E: Env> ReplicaState<E> {
-    pub(crate) fn new(env: E, config: Arc<ReplicaConfig>, storage: Storage<E>, raft: RaftHandle<E>) -> Self {
-        ReplicaState { env, config, storage, raft, stop: Mutex::default() }
+    pub(crate) fn new(
+        env: E,
+        config: Arc<ReplicaConfig>,
+        storage: Storage<E>,
+        raft: RaftHandle<E>,
+        election: Arc<Election>,
+    ) -> Self {
+        ReplicaState { env, config, storage, raft, election, stop: Mutex::default() }
     }
 
     /// Stops the replica and wakes everything that waits on it. Only the first reason is kept.
@@ -119,13 +127,31 @@ impl<E: Env> ReplicaState<E> {
         let metrics = receiver.borrow_watched();
         let id = metrics.current_leader?;
         let member = metrics.membership_config.membership().get_node(&id)?;
-        let member = self.config.resolve_member(MemberId(id), &member.0);
+        let member = self.config.resolve_member(MemberId(id), &member.member);
         let is_self = id == self.config.member.id.0;
         Some(Leader { member, term: Term(metrics.vote.leader_id.term), is_self })
     }
 
     pub(crate) fn is_leader(&self) -> bool {
         self.leader().is_some_and(|leader| leader.is_self)
+    }
+
+    /// Returns the current election timeout.
+    pub(crate) fn election_timeout(&self) -> Duration {
+        self.election.timer.lock().timeout(self.env.now())
+    }
+
+    /// Returns the timeout for an operation that takes a few round trips and fsyncs: `on_lan`, or more if those
+    /// are slow.
+    pub(crate) fn scaled(&self, on_lan: Duration) -> Duration {
+        on_lan.max(self.election_timeout() * 2)
+    }
+
+    /// Returns whether the voters' incarnations are yet to be named, so that the only quorum is all of them.
+    pub(crate) fn is_founding(&self) -> bool {
+        let membership = self.membership();
+        let is_unnamed = |id: &u64| membership.get_node(id).is_some_and(|peer| peer.incarnation.is_none());
+        membership.get_joint_config().iter().flatten().any(is_unnamed)
     }
 
     pub(crate) fn membership(&self) -> Arc<StoredMembership> {
@@ -151,19 +177,11 @@ impl<E: Env> ReplicaState<E> {
         sets.map(|set| set.iter().copied().map(MemberId).collect()).collect()
     }
 
-    /// Returns the voters with their addresses, including both sets during joint consensus.
-    pub(crate) fn voting_members(&self) -> Vec<Member> {
-        let membership = self.membership();
-        let resolve =
-            |id| Some(self.config.resolve_member(MemberId(id), &membership.membership().get_node(&id)?.0));
-        membership.voter_ids().filter_map(resolve).collect()
-    }
-
     /// Returns a member's name for logs and errors, or its ID if it has no name.
     pub(crate) fn member_name(&self, id: MemberId) -> String {
         let membership = self.membership();
         let member =
-            membership.membership().get_node(&id.0).map(|peer| self.config.resolve_member(id, &peer.0));
+            membership.membership().get_node(&id.0).map(|peer| self.config.resolve_member(id, &peer.member));
         member.map(|member| member.name).filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
     }
 
@@ -205,20 +223,9 @@ impl<E: Env> ReplicaState<E> {
         let mut others = Vec::new();
         for id in targets.iter().filter(|id| **id != config.member.id) {
             let known = membership.membership().get_node(&id.0);
-            others.extend(known.map(|peer| config.resolve_member(*id, &peer.0)));
+            others.extend(known.map(|peer| config.resolve_member(*id, &peer.member)));
         }
-        self.call_each(others, method, request, timeout).await
-    }
-
-    /// Like [`Self::broadcast`], for `peers` that need not be in the local membership.
-    pub(crate) async fn call_each<A: DeserializeOwned>(
-        &self,
-        peers: Vec<Member>,
-        method: PeerMethod,
-        request: Bytes,
-        timeout: Duration,
-    ) -> BTreeMap<MemberId, A> {
-        let calls = peers.into_iter().map(|peer| {
+        let calls = others.into_iter().map(|peer| {
             let request = request.clone();
             async move {
                 let reply = self.env.net().call(&peer, method, request, timeout).await.ok()?;

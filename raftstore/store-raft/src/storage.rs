@@ -59,12 +59,8 @@ pub(crate) struct OpenedStorage<E: Env> {
     pub(crate) machine: StateMachine<E>,
     /// The random ID of this run, used in proposal IDs.
     pub(crate) boot: u64,
-    /// Whether the log holds a vote or an entry from an earlier run.
-    pub(crate) has_run_before: bool,
     /// Whether there is no Raft state at all: the member is new, or has lost everything.
     pub(crate) is_empty: bool,
-    /// Whether a torn tail was truncated from the log and the member has not caught up since.
-    pub(crate) must_catch_up: bool,
 }
 
 impl<E: Env> Storage<E> {
@@ -75,6 +71,9 @@ impl<E: Env> Storage<E> {
         history: Arc<dyn History>,
     ) -> Result<OpenedStorage<E>, StartError> {
         let (log, recovered) = Log::open(env, Path::new(LOG_DIR), config.log.clone()).await?;
+        if recovered.is_incomplete {
+            return Err(StartError::Damaged("release 0.2.0 had not finished catching up on it".to_owned()));
+        }
         let snapshots = SnapshotStore::open(env)
             .await
             .map_err(|source| StartError::Io { what: "failed to open the snapshot directory", source })?;
@@ -148,14 +147,7 @@ impl<E: Env> Storage<E> {
             feature_gate,
             disk_bytes: AtomicU64::new(0),
         };
-        Ok(OpenedStorage {
-            storage,
-            machine,
-            boot,
-            has_run_before,
-            is_empty,
-            must_catch_up: recovered.must_catch_up,
-        })
+        Ok(OpenedStorage { storage, machine, boot, is_empty })
     }
 
     /// Updates [`Self::disk_bytes`].

@@ -170,8 +170,8 @@ impl Builder {
         self
     }
 
-    /// Makes this member use its own election timeout and heartbeat interval instead of the cluster's. This needs
-    /// no quorum, and is safe even if members disagree.
+    /// Fixes this member's election timeout and heartbeat interval, which otherwise follow the latency of the network
+    /// and the disks. This is safe even if members disagree.
     pub fn timeouts(mut self, timeouts: TimeoutOverride) -> Builder {
         self.timeout_override = Some(timeouts);
         self

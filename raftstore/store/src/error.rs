@@ -103,14 +103,10 @@ impl Error {
     }
 }
 
-/// The reason a running member needs its owner to act, returned by [`Store::wait`](crate::Store::wait).
+/// The reason why a member stopped by itself, returned by [`Store::wait`](crate::Store::wait).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exit {
-    /// The cluster's election timeout changed. The member keeps serving, but should be shut down and started
-    /// again on the same data directory to apply the change.
-    #[error("the member must be restarted to apply a new election timeout")]
-    RestartRequested,
-    /// The member stopped because of a fatal error.
+    /// The member stopped because of a fatal error, or because the cluster goes on without it.
     #[error("the member stopped: {0}")]
     Failed(String),
 }

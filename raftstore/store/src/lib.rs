@@ -13,7 +13,6 @@ pub mod remote;
 mod replica;
 mod txn;
 
-pub use store_api::election_timeout::is_too_short as is_election_timeout_too_short;
 pub use store_api::metrics::register_process as register_process_metrics;
 pub use store_api::status::MemberKind;
 pub use store_api::{

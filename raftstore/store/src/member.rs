@@ -91,12 +91,15 @@ impl Store {
         }
     }
 
-    /// Waits until the member fails or needs a restart. Call [`Store::shutdown`] afterwards in either case.
+    /// Waits until the member stops by itself. Call [`Store::shutdown`] afterwards.
     pub async fn wait(&self) -> Exit {
-        tokio::select! {
-            () = self.replica.restart_requested() => Exit::RestartRequested,
-            reason = self.replica.stopped() => Exit::Failed(reason),
-        }
+        Exit::Failed(self.replica.stopped().await)
+    }
+
+    /// Hands the leadership to another voter if this member has it, and keeps this member from campaigning. Call it
+    /// before draining the connections of clients, which are still served. Returns within five seconds.
+    pub async fn retire(&self) {
+        self.replica.retire().await;
     }
 
     /// Returns a backup of the state that this member has applied, including uncompacted history.
@@ -119,12 +122,13 @@ impl Store {
         move || backups.request_snapshot()
     }
 
-    /// Stops the member and closes its peer listeners. Acknowledged writes are already on disk; pending
-    /// operations fail.
+    /// Hands over the leadership, stops the member and closes its peer listeners. Acknowledged writes are already
+    /// on disk; pending operations fail.
     ///
     /// The data directory stays locked until every [`Client`] of this member has been dropped.
     pub async fn shutdown(mut self) {
         self.publisher.abort();
+        self.retire().await;
         self.replica.shutdown().await;
         self.is_shut_down = true;
         for listener in &self.listeners {

@@ -16,12 +16,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("store-api", &[]),
     ("store-probes", &[]),
     ("store-env", &["store-api"]),
+    ("store-election", &["store-api", "store-probes", "store-env"]),
     ("store-log", &["store-api", "store-probes", "store-env"]),
     ("store-mvcc", &["store-api", "store-probes"]),
     ("store-sled", &["store-api", "store-mvcc"]),
     ("store-backup", &["store-api", "store-mvcc"]),
     ("store-etcd", &["store-api"]),
-    ("store-raft", &["store-api", "store-probes", "store-env", "store-log", "store-mvcc"]),
+    ("store-raft", &["store-api", "store-probes", "store-env", "store-election", "store-log", "store-mvcc"]),
     (
         "store",
         &["store-api", "store-env", "store-mvcc", "store-sled", "store-backup", "store-etcd", "store-raft"],
@@ -73,6 +74,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("worker", &["cluster", "store", "auth", "client", "kubelet", "network", "proxy"]),
     ("etcdmain", &["cluster", "store"]),
     ("local", &["cluster", "store", "registry", "kubelet", "network", "proxy"]),
+    ("model", &["store-api", "store-env", "store-election"]),
     ("checker", &[]),
     ("sim", &["store-api", "store-probes", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
     (

@@ -28,7 +28,7 @@ const CHUNK_ALLOWANCE: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay before a member that stopped after an I/O error is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
-/// The incarnation number that marks a member as shutting down.
+/// The run number that marks a member as shutting down.
 const SHUTTING_DOWN: u64 = 0;
 
 /// A shared handle on the members of a run.
@@ -48,20 +48,18 @@ struct Shared {
     /// All members, running or not.
     members: BTreeSet<MemberId>,
     replicas: BTreeMap<MemberId, Arc<Replica<SimEnv>>>,
-    /// The incarnation of each running member.
-    up: BTreeMap<MemberId, Incarnation>,
+    /// The run of each running member.
+    up: BTreeMap<MemberId, Run>,
     starts: u64,
     reconfigure: Option<Reconfigure>,
     failures: Vec<Failure>,
     /// The member that was made to diverge, which is excluded from state comparison.
     diverged: Option<MemberId>,
-    /// The member whose disk is being damaged.
-    damaged: Option<MemberId>,
 }
 
 /// One run of a member's process.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Incarnation {
+struct Run {
     number: u64,
     /// The number of I/O errors that its disk had returned before it started.
     earlier_errors: u64,
@@ -120,25 +118,26 @@ impl Cluster {
         self.start(id);
     }
 
-    /// Kills a member permanently.
+    /// Kills a removed member permanently, unless it has stopped by itself.
     pub(crate) fn dismiss(&self, id: MemberId) {
         self.shared().members.remove(&id);
-        self.shared().damaged.take_if(|damaged| *damaged == id);
         self.kill(id, Crash::Power);
+        self.shared()
+            .failures
+            .retain(|failure| failure.member != id || !failure.reason.contains("permanently removed"));
     }
 
     /// Starts a member if it is down. Clients can reach it once it has recovered from its disk.
     pub(crate) fn start(&self, id: MemberId) {
-        let (incarnation, reconfigure) = {
+        let (run, reconfigure) = {
             let mut shared = self.shared();
             if !shared.members.contains(&id) || shared.up.contains_key(&id) {
                 return;
             }
             shared.starts += 1;
-            let incarnation =
-                Incarnation { number: shared.starts, earlier_errors: self.world.disk(id).errors() };
-            shared.up.insert(id, incarnation);
-            (incarnation, shared.reconfigure.unwrap_or(|config| config))
+            let run = Run { number: shared.starts, earlier_errors: self.world.disk(id).errors() };
+            shared.up.insert(id, run);
+            (run, shared.reconfigure.unwrap_or(|config| config))
         };
         let first = self.world.members();
         let members = if first.contains(&id) { first.to_vec() } else { self.members() };
@@ -160,22 +159,20 @@ impl Cluster {
                     (FailureKind::Stopped, format!("member {id} stopped: {}", replica.stopped().await))
                 }
             };
-            cluster.supervise(incarnation, Failure { member: id, reason, kind });
+            cluster.supervise(run, Failure { member: id, reason, kind });
         });
     }
 
     /// Restarts a member that failed after an I/O error, as its supervisor would. Records any other failure.
-    fn supervise(&self, incarnation: Incarnation, failure: Failure) {
+    fn supervise(&self, run: Run, failure: Failure) {
         let id = failure.member;
-        let is_current = move |cluster: &Cluster| cluster.shared().up.get(&id) == Some(&incarnation);
+        let is_current = move |cluster: &Cluster| cluster.shared().up.get(&id) == Some(&run);
         if !is_current(self) {
             return;
         }
         record(format_args!("{}", failure.reason));
         self.shared().replicas.remove(&id);
-        if failure.kind == FailureKind::ReportedDamage
-            || self.world.disk(id).errors() == incarnation.earlier_errors
-        {
+        if failure.kind == FailureKind::ReportedDamage || self.world.disk(id).errors() == run.earlier_errors {
             return self.shared().failures.push(failure);
         }
         Event::StopAfterIoError.hit();
@@ -198,15 +195,6 @@ impl Cluster {
         drop(replica);
     }
 
-    /// Like [`Cluster::kill`], but within the limits that [`Cluster::set_damaged`] describes.
-    pub(crate) fn crash(&self, id: MemberId, crash_kind: Crash) {
-        match self.damaged() {
-            None => self.kill(id, crash_kind),
-            Some(damaged) if damaged != id => self.kill(id, Crash::Process),
-            Some(_) => {}
-        }
-    }
-
     /// Kills a member's process and starts it again.
     pub(crate) fn restart(&self, id: MemberId) {
         self.kill(id, Crash::Process);
@@ -225,11 +213,15 @@ impl Cluster {
             let mut shared = self.shared();
             let Some(replica) = shared.replicas.remove(&id) else { return };
             // Keep the member marked as running, so that it is not restarted during the shutdown.
-            shared.up.entry(id).and_modify(|incarnation| incarnation.number = SHUTTING_DOWN);
+            shared.up.entry(id).and_modify(|run| run.number = SHUTTING_DOWN);
             replica
         };
-        SimRuntime::spawn_as(Tag::member(id), async move { replica.shutdown().await }).await.ok();
-        if self.shared().up.get(&id).is_some_and(|incarnation| incarnation.number == SHUTTING_DOWN) {
+        let stop = async move {
+            replica.retire().await;
+            replica.shutdown().await;
+        };
+        SimRuntime::spawn_as(Tag::member(id), stop).await.ok();
+        if self.shared().up.get(&id).is_some_and(|run| run.number == SHUTTING_DOWN) {
             self.kill(id, Crash::Process);
         }
     }
@@ -251,19 +243,15 @@ impl Cluster {
         self.shared().replicas.keys().copied().filter(|id| !self.world.is_paused(*id)).collect()
     }
 
-    /// Returns whether a member is running and may vote.
-    pub(crate) fn is_caught_up(&self, id: MemberId) -> bool {
-        self.replica(id).is_some_and(|replica| !replica.is_catching_up())
+    /// Returns whether a member is running and knows that the membership names it.
+    pub(crate) fn is_named(&self, id: MemberId) -> bool {
+        self.replica(id).is_some_and(|replica| replica.is_named())
     }
 
-    /// Returns whether the cluster must survive the loss of a member: it has had a leader, and every member is
-    /// caught up and has seen no I/O error since it started. The first election needs all initial members.
-    pub(crate) fn is_intact(&self) -> bool {
-        let errors_at_start = |id| self.shared().up.get(&id).map(|incarnation| incarnation.earlier_errors);
-        let is_intact =
-            |id| self.is_caught_up(id) && errors_at_start(id) == Some(self.world.disk(id).errors());
-        let has_applied = |id| self.handle(id).is_some_and(|store| store.status().applied.0 > 0);
-        self.members().into_iter().all(is_intact) && self.members().into_iter().any(has_applied)
+    /// Returns whether the cluster must survive the loss of a member. Until it is founded, it needs all of them.
+    pub(crate) fn is_founded(&self) -> bool {
+        let is_named = |id: &MemberId| self.is_named(*id);
+        self.members().into_iter().filter(is_named).count() > self.members().len() / 2 + 1
     }
 
     /// Returns the violations among unexpected stops, failed starts and task panics.
@@ -289,13 +277,13 @@ impl Cluster {
             };
             let members: Vec<_> = status.members.iter().map(|(member, kind)| (member.id.0, kind)).collect();
             format!(
-                "member {id}: {:?} in term {}, last entry {}, applied {}, revision {}, caught up: {}, members {members:?}",
+                "member {id}: {:?} in term {}, last entry {}, applied {}, revision {}, named: {}, members {members:?}",
                 status.role,
                 status.term,
                 status.last_log,
                 status.applied,
                 status.revision,
-                self.is_caught_up(id)
+                self.is_named(id)
             )
         };
         rules::violation(rule, what, self.members().into_iter().map(describe).collect::<Vec<_>>().join("\n"))
@@ -308,22 +296,6 @@ impl Cluster {
 
     pub(crate) fn is_diverged(&self, id: MemberId) -> bool {
         self.shared().diverged == Some(id)
-    }
-
-    /// Names the member whose disk is being damaged, until it has started again or was dismissed.
-    ///
-    /// In the meantime, no other member may get a torn tail from a power loss or an I/O error: it would wait for
-    /// a response from every voter, so the cluster would need `xebec recover`. The damaged member does not crash,
-    /// because the loss of its very last write could not be detected.
-    pub(crate) fn set_damaged(&self, id: Option<MemberId>) {
-        self.shared().damaged = id;
-        if id.is_some() {
-            self.members().into_iter().for_each(|id| self.world.disk(id).set_error_rate(0));
-        }
-    }
-
-    pub(crate) fn damaged(&self) -> Option<MemberId> {
-        self.shared().damaged
     }
 
     /// Runs `work` as a task of member `id`, like a request handler. Returns `None` if the member is down or

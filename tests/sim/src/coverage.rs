@@ -22,6 +22,7 @@ counters! {
         Duplicate = "duplicated messages",
         ClockJump = "wall clock jumps",
         StalledDisk = "stalled disks",
+        SlowDisks = "periods of slow disks everywhere",
         FullDisk = "full disks",
         HistoryFault = "damaged or full history databases",
         IoError = "I/O errors",
@@ -39,6 +40,8 @@ counters! {
         LiveWithoutMinority = "liveness phases without a minority",
         LiveWithLapses = "liveness phases with leader lease lapses",
         LiveAtDistance = "liveness phases with slow links",
+        LiveOnSlowDisks = "liveness phases on slow disks",
+        LiveAfterPowerCut = "liveness phases after a power cut",
         LiveWithLostChunks = "liveness phases with lost snapshot chunks",
         LiveAfterQuota = "liveness phases after a full quota",
     }

@@ -107,7 +107,7 @@ impl Recording {
     }
 }
 
-/// Returns every sequence of `length` steps, and a longer one that rotates, purges and recycles WAL segments.
+/// Returns every sequence of `length` steps, and a longer one that rotates, purges and removes WAL segments.
 fn workloads(length: usize) -> Vec<Vec<Step>> {
     let extend = |shorter: Vec<Vec<Step>>, _| {
         shorter.iter().flat_map(|steps| STEPS.map(|step| [steps.as_slice(), &[step]].concat())).collect()

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use checker::{Fault, Finding};
-use futures::future::{Either, join_all, select};
+use futures::future::{Either, join, join_all, select};
 use store_api::{Command, MemberId};
-use store_raft::{ReplicaConfig, TimeoutOverride};
+use store_raft::ReplicaConfig;
 
 use crate::cluster::Cluster;
 use crate::coverage::Event;
-use crate::env::{Crash, NetConfig, SimRng, record};
+use crate::env::{Crash, DiskConfig, NetConfig, SimRng, record};
 use crate::leases::Lease;
 use crate::operator::Operator;
 use crate::rules;
@@ -23,11 +23,12 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of store leases. More expire at once than could be revoked one per check.
 const LEASES: u64 = 20;
 /// A pause that is longer than the leader lease but causes no election, and the time between two.
-const LAPSE: Duration = Duration::from_millis(180);
-const LAPSE_INTERVAL: Duration = Duration::from_millis(400);
-/// The one-way latency between distant members, and an election timeout that suits it.
-const DISTANT_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(125));
-const DISTANT_ELECTION_MILLIS: u32 = 1500;
+const LAPSE: Duration = Duration::from_millis(350);
+const LAPSE_INTERVAL: Duration = Duration::from_millis(600);
+/// The one-way latency between distant members.
+const DISTANT_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(250));
+/// The latency of a slow fsync, at which a write still fits in a request's timeout.
+const SLOW_SYNC: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(300));
 /// A quota that the compacted store fits in, and a value that exceeds it.
 const QUOTA_BYTES: u64 = 16 << 10;
 const LARGE_VALUE_BYTES: usize = 20 << 10;
@@ -44,7 +45,7 @@ pub(crate) async fn run(
     let reliable = NetConfig { lost_one_in: 0, duplicated_one_in: 0, ..normal.clone() };
     net.set_config(reliable.clone());
     let all = cluster.members();
-    match rng.below(8) {
+    match rng.below(10) {
         0 => {
             Event::LiveWithLapses.hit();
             let checks = Box::pin(check(cluster, &all, "the leader is paused repeatedly"));
@@ -55,14 +56,33 @@ pub(crate) async fn run(
         1 => {
             Event::LiveAtDistance.hit();
             net.set_config(NetConfig { delay: DISTANT_DELAY, late_one_in: 0, ..reliable });
-            cluster.restart_all(Some(|config| {
-                let timeouts = TimeoutOverride::from_millis(Some(DISTANT_ELECTION_MILLIS), None);
-                ReplicaConfig {
-                    timeout_override: timeouts.expect("invariant: the timeout is valid"),
-                    ..config
-                }
-            }));
-            check(cluster, &all, "round trips take up to 250 ms").await?;
+            let quorum = lose_minority(cluster, &mut rng);
+            check(cluster, &quorum, "a minority is lost and round trips take up to 500 ms").await?;
+        }
+        4 => {
+            Event::LiveOnSlowDisks.hit();
+            let disks: Vec<_> = all.iter().map(|id| cluster.world().disk(*id)).collect();
+            let fast = disks[0].config();
+            disks.iter().for_each(|disk| disk.set_config(DiskConfig { sync: SLOW_SYNC, ..fast.clone() }));
+            let quorum = lose_minority(cluster, &mut rng);
+            check(cluster, &quorum, "a minority is lost and all disks are slow").await?;
+            disks.iter().for_each(|disk| disk.set_config(fast.clone()));
+        }
+        5 => {
+            Event::LiveAfterPowerCut.hit();
+            let mut client = Client::new(cluster);
+            let (write, delay) = (client.put_on(rng.one_of(&all)), rng.millis(0, 4));
+            let cut = async {
+                cluster.sleep(delay).await;
+                all.iter().for_each(|id| cluster.kill(*id, Crash::Power));
+            };
+            join(write, cut).await;
+            let mut quorum = all.clone();
+            while quorum.len() > all.len() / 2 + 1 {
+                quorum.remove(rng.below(quorum.len() as u64) as usize);
+            }
+            quorum.iter().for_each(|id| cluster.start(*id));
+            check(cluster, &quorum, "only a majority returns after a power cut").await?;
         }
         2 => {
             Event::LiveAfterQuota.hit();

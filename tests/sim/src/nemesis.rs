@@ -98,6 +98,7 @@ impl Injector {
                 self.world.jump_wall_clock(victim, self.rng.below(2 * 86_400).cast_signed() - 86_400);
             }
             FaultKind::StalledDisk => self.stall_disk().await,
+            FaultKind::SlowDisks => self.slow_disks().await,
             FaultKind::FullDisk => self.fill_disk().await,
             FaultKind::IoErrors => self.fail_disk().await,
             FaultKind::DamagedHistory => {
@@ -148,7 +149,7 @@ impl Injector {
         self.victims = victims;
         let cluster = &self.cluster;
         join_all(downtimes.into_iter().map(|(id, downtime)| async move {
-            cluster.crash(id, crash_kind);
+            cluster.kill(id, crash_kind);
             cluster.sleep(downtime).await;
             cluster.start(id);
         }))
@@ -180,9 +181,9 @@ impl Injector {
         }
         Event::MassCrash.hit();
         self.victims = self.cluster.members();
-        others.iter().for_each(|id| self.cluster.crash(*id, Crash::Process));
+        others.iter().for_each(|id| self.cluster.kill(*id, Crash::Process));
         self.hold(50, 400).await;
-        self.cluster.crash(spared, Crash::Process);
+        self.cluster.kill(spared, Crash::Process);
         others.iter().for_each(|id| self.cluster.start(*id));
         self.hold(500, 2000).await;
         self.cluster.start(spared);
@@ -200,7 +201,7 @@ impl Injector {
             let writes = disk.writes();
             poll(cluster, || if targets_writes { disk.writes() > writes } else { disk.unsynced_names() > 0 })
                 .await;
-            cluster.crash(id, Crash::Process);
+            cluster.kill(id, Crash::Process);
             cluster.start(id);
             if targets_writes {
                 let writes = disk.writes();
@@ -208,7 +209,7 @@ impl Injector {
             } else {
                 cluster.sleep(second_run).await;
             }
-            cluster.crash(id, Crash::Power);
+            cluster.kill(id, Crash::Power);
             cluster.start(id);
         }))
         .await;
@@ -314,18 +315,27 @@ impl Injector {
 
     /// Makes a disk return I/O errors. The member may stop, but must recover once they end.
     async fn fail_disk(&mut self) {
-        if self.cluster.damaged().is_none() {
-            let victim = self.victim();
-            self.world.disk(victim).set_error_rate(self.rng.one_of(&[3, 20, 100]));
-            self.hold(20, 2000).await;
-            self.world.disk(victim).set_error_rate(0);
-            if self.rng.chance(1, 2) {
-                // Reveal whether it relied on data that never left the page cache.
-                self.hold(100, 500).await;
-                self.cluster.crash(victim, Crash::Power);
-                self.cluster.start(victim);
-            }
+        let victim = self.victim();
+        self.world.disk(victim).set_error_rate(self.rng.one_of(&[3, 20, 100]));
+        self.hold(20, 2000).await;
+        self.world.disk(victim).set_error_rate(0);
+        if self.rng.chance(1, 2) {
+            // Reveal whether it relied on data that never left the page cache.
+            self.hold(100, 500).await;
+            self.cluster.kill(victim, Crash::Power);
+            self.cluster.start(victim);
         }
+    }
+
+    /// Makes every fsync of every member slow.
+    async fn slow_disks(&mut self) {
+        Event::SlowDisks.hit();
+        self.victims = self.cluster.members();
+        let sync = Duration::from_millis(self.rng.one_of(&[50, 100, 300, 1000]));
+        let slow = DiskConfig { sync: (sync / 2, sync), ..self.normal_disk.clone() };
+        self.victims.iter().for_each(|id| self.world.disk(*id).set_config(slow.clone()));
+        self.hold(500, 8000).await;
+        self.victims.iter().for_each(|id| self.world.disk(*id).set_config(self.normal_disk.clone()));
     }
 
     async fn fill_history(&mut self) {

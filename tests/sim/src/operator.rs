@@ -41,8 +41,6 @@ impl Operator {
 
     /// Replaces member `old` with one that has an empty disk, and sometimes makes that the leader.
     pub(crate) async fn replace(&mut self, old: MemberId) -> Result<(), Finding> {
-        // Keep the disk until the member is removed. The store cannot survive losing one disk and then a
-        // power loss that tears all remaining logs.
         self.change(Change::Remove, old).await?;
         self.cluster.dismiss(old);
         let new = self.add().await?;

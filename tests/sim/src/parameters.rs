@@ -19,7 +19,7 @@ const RETENTION: Retention = Retention {
     revisions: 100,
 };
 
-/// The parameters of a run. Sizes are small, so that segments are recycled and snapshots are needed within
+/// The parameters of a run. Sizes are small, so that segments are retired and snapshots are needed within
 /// seconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Parameters {

@@ -154,7 +154,7 @@ async fn converged_revision(cluster: &Cluster, watchers: &[Watcher]) -> Option<R
     let members = cluster.members();
     let revision = cluster.on(*members.first()?, barrier).await?.ok()?;
     let state = |id: &MemberId| {
-        let status = cluster.handle(*id).filter(|_| cluster.is_caught_up(*id))?.status();
+        let status = cluster.handle(*id).filter(|_| cluster.is_named(*id))?.status();
         let membership: Vec<_> = status.members.iter().map(|(member, kind)| (member.id, *kind)).collect();
         Some((status.revision, status.applied, membership))
     };

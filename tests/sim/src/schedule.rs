@@ -21,6 +21,7 @@ pub(crate) enum FaultKind {
     LossyLinks,
     ClockJump,
     StalledDisk,
+    SlowDisks,
     FullDisk,
     IoErrors,
     DamagedHistory,
@@ -33,7 +34,7 @@ pub(crate) enum FaultKind {
 }
 
 /// The relative frequency of each kind, before a seed scales it.
-const WEIGHTS: [(FaultKind, u64); 20] = [
+const WEIGHTS: [(FaultKind, u64); 21] = [
     // Only a crash of all members exposes data that no disk had synced.
     (FaultKind::CrashAll, 16),
     (FaultKind::CrashMost, 4),
@@ -46,6 +47,7 @@ const WEIGHTS: [(FaultKind, u64); 20] = [
     (FaultKind::LossyLinks, 7),
     (FaultKind::ClockJump, 1),
     (FaultKind::StalledDisk, 4),
+    (FaultKind::SlowDisks, 2),
     (FaultKind::FullDisk, 4),
     (FaultKind::IoErrors, 7),
     (FaultKind::DamagedHistory, 5),

@@ -1,31 +1,22 @@
-//! Raises and lowers the election timeout during crashes and partitions. At most one member may hold the
-//! leader lease, no acknowledged write may be lost, and all members must reach the desired timeout.
+//! The election timeout: it follows slow disks and long distances by itself, and members that disagree on it never
+//! hold the leader lease at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sim::env::{self, Crash, NetConfig, SimEnv, World, WorldConfig};
-use store_api::{
-    Command, Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Txn, WriteContext,
-    election_timeout,
-};
+use sim::env::{self, Crash, DiskConfig, NetConfig, SimEnv, World, WorldConfig};
+use store_api::{Command, MemberId, Op, StoreHandle, StoreLeaseId, Txn, WriteContext};
 use store_raft::{Replica, ReplicaConfig, TimeoutOverride};
 use tokio::sync::oneshot;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const FAULT_DURATION: Duration = Duration::from_secs(15);
 const WAIT: Duration = Duration::from_secs(1);
-/// Timeout of the final read. A message that was in flight to a crashed member is retried only after two
-/// seconds.
-const LAST_READ: Duration = Duration::from_secs(3);
 
-/// One incarnation of a member.
+/// One run of a member.
 struct Run {
     starting: oneshot::Receiver<StoreHandle>,
     store: Option<StoreHandle>,
-    /// Signals that the member has shut down and should be restarted.
-    stopped: oneshot::Receiver<()>,
 }
 
 struct Cluster {
@@ -80,15 +71,12 @@ impl Cluster {
         config.timeout_override =
             TimeoutOverride::from_millis(self.overrides.get(&id).copied(), None).expect("a valid timeout");
         let (started, starting) = oneshot::channel();
-        let (shut_down, stopped) = oneshot::channel();
         drop(self.world.start(id, move |env| async move {
             let replica = Replica::start(env, config).await.expect("the replica starts");
             started.send(replica.handle()).ok();
-            replica.restart_requested().await;
-            replica.shutdown().await;
-            shut_down.send(()).ok();
+            replica.stopped().await;
         }));
-        self.runs.insert(id, Run { starting, store: None, stopped });
+        self.runs.insert(id, Run { starting, store: None });
     }
 
     fn restart(&mut self, id: MemberId, crash_kind: Crash) {
@@ -102,15 +90,12 @@ impl Cluster {
         self.runs.values().filter_map(|run| run.store.as_ref())
     }
 
-    /// Restarts members that asked for it, and checks that at most one holds the leader lease.
+    /// Checks that at most one member holds the leader lease.
     fn poll(&mut self) {
         for id in self.world.members() {
             let run = self.runs.get_mut(&id).expect("every member was started");
             if let Ok(store) = run.starting.try_recv() {
                 run.store = Some(store);
-            }
-            if run.stopped.try_recv().is_ok() {
-                self.restart(id, Crash::Process);
             }
         }
         let leases = self.stores().filter_map(|store| store.leader_lease());
@@ -124,74 +109,12 @@ impl Cluster {
         let store = self.runs[&through].store.clone();
         let work = async move {
             match store {
-                Some(store) => store.propose(command, WriteContext::default(), WAIT).await.is_ok(),
+                Some(store) => store.propose(command, WriteContext::default(), 5 * WAIT).await.is_ok(),
                 None => false,
             }
         };
         let done = self.world.start(through, move |_: SimEnv| work);
         async move { done.await.unwrap_or(false) }
-    }
-}
-
-async fn change(world: World) {
-    let mut rng = world.rng("profile");
-    let mut cluster = Cluster::new(&world, &[]);
-    let mut writes = Vec::new();
-    for (expected, desired) in [(0, 700), (1, election_timeout::DEFAULT_MILLIS)] {
-        let faults_end = world.now() + FAULT_DURATION;
-        let mut next_fault = world.now() + WAIT;
-        for poll in 0_u64.. {
-            cluster.poll();
-            let any = MemberId(1 + rng.below(3));
-            if poll.is_multiple_of(20) {
-                let key = Bytes::from(writes.len().to_string());
-                let put = Op::Put { key, value: Bytes::new(), lease: StoreLeaseId(0) };
-                let txn = Txn { success: vec![put], ..Txn::default() };
-                writes.push(cluster.propose(any, Command::Txn(txn)));
-            }
-            if poll.is_multiple_of(200) {
-                // Rejected once the setting has been changed.
-                let (name, value) =
-                    (election_timeout::DESIRED_SETTING.to_owned(), election_timeout::encode(desired));
-                drop(cluster.propose(any, Command::Set { name, expected, value }));
-            }
-            if world.now() >= next_fault {
-                world.net().heal();
-                next_fault = world.now() + rng.duration(WAIT, 4 * WAIT);
-                let others: Vec<MemberId> = world.members().into_iter().filter(|id| *id != any).collect();
-                match rng.below(3) {
-                    _ if next_fault > faults_end => {}
-                    0 => cluster.restart(any, Crash::Power),
-                    1 => world.net().partition(&[any], &others),
-                    _ => {}
-                }
-            }
-            let has_desired = |store: &StoreHandle| store.status().election_millis == desired;
-            if world.now() > faults_end && cluster.stores().filter(|store| has_desired(store)).count() == 3 {
-                break;
-            }
-            world.sleep(POLL_INTERVAL).await;
-        }
-    }
-    let mut acknowledged = Vec::new();
-    for write in writes {
-        acknowledged.push(write.await);
-    }
-    let store = cluster.stores().next().cloned().expect("all members are running");
-    let read = world.start(MemberId(1), move |_: SimEnv| async move {
-        store.range(&Range::now(KeyRange::all()), Consistency::Linearizable, LAST_READ).await
-    });
-    let read = read.await.expect("the task is not killed").expect("a read");
-    let kept: BTreeSet<Bytes> = read.kvs.iter().map(|kv| kv.key.clone()).collect();
-    for (number, _) in acknowledged.iter().enumerate().filter(|(_, acknowledged)| **acknowledged) {
-        assert!(kept.contains(number.to_string().as_bytes()), "write {number} was lost");
-    }
-}
-
-#[test]
-fn election_timeout_change_keeps_leader_lease_exclusive() {
-    for seed in 1..=2 {
-        assert!(env::passes(WorldConfig::new(seed), change), "seed {seed}");
     }
 }
 
@@ -233,34 +156,65 @@ fn members_with_different_timeouts_keep_leader_lease_exclusive() {
     }
 }
 
-/// Starts a cluster whose default timeout is too short for its network, and rescues it with an override.
-async fn far_apart(world: World) {
+/// Forms a cluster with default settings, keeps its leader under load, restarts it, and fails over within `outage`.
+async fn serve_by_default(world: World, outage: Duration) {
+    let put = || {
+        let put = Op::Put { key: Bytes::from("key"), value: Bytes::new(), lease: StoreLeaseId(0) };
+        Command::Txn(Txn { success: vec![put], ..Txn::default() })
+    };
     let mut cluster = Cluster::new(&world, &[]);
-    assert_eq!(cluster.observe(5 * WAIT).await, BTreeSet::from([None]));
-    for id in world.members() {
-        cluster.overrides.insert(id, 1500);
-        cluster.restart(id, Crash::Process);
+    cluster.next_holder(None).await;
+    cluster.observe(10 * WAIT).await;
+    world.members().into_iter().for_each(|id| cluster.restart(id, Crash::Power));
+    let leader = cluster.next_holder(None).await;
+    cluster.observe(10 * WAIT).await;
+    for round in 0..20 {
+        let written = cluster.propose(MemberId(1 + round % 3), put());
+        assert_eq!(cluster.observe(WAIT).await, BTreeSet::from([Some(leader)]), "the lease lapsed");
+        assert!(written.await, "write {round} failed");
     }
-    let mut lost = None;
-    for _ in 0..2 {
-        let leader = cluster.next_holder(lost).await;
-        cluster.observe(2 * WAIT).await;
-        assert_eq!(cluster.observe(5 * WAIT).await, BTreeSet::from([Some(leader)]));
-        for id in world.members().into_iter().filter(|id| Some(*id) != lost) {
-            let put = Op::Put { key: Bytes::from("key"), value: Bytes::new(), lease: StoreLeaseId(0) };
-            let txn = Txn { success: vec![put], ..Txn::default() };
-            assert!(cluster.propose(id, Command::Txn(txn)).await, "a write through member {id}");
-        }
-        world.net().partition(&[leader], &cluster.others(leader));
-        lost = Some(leader);
-    }
+    let (survivor, killed_at) = (cluster.others(leader)[0], world.now());
+    world.net().partition(&[leader], &cluster.others(leader));
+    while !cluster.propose(survivor, put()).await {}
+    assert!(world.now() - killed_at < outage, "writes resumed after {:?}", world.now() - killed_at);
 }
 
 #[test]
-fn override_needs_no_quorum_and_tolerates_a_failure_at_250_ms_round_trip_time() {
-    let delay = (Duration::from_millis(124), Duration::from_millis(126));
-    for seed in 1..=2 {
-        let net = NetConfig { delay, late_max: delay.1, lost_one_in: 0, ..NetConfig::default() };
-        assert!(env::passes(WorldConfig { net, ..WorldConfig::new(seed) }, far_apart), "seed {seed}");
+fn default_settings_work_on_slow_disks_and_between_distant_members() {
+    for (sync, round_trip, outage) in
+        [(1, 1, 2100), (100, 1, 2500), (300, 1, 3500), (1000, 1, 9000), (1, 250, 3000), (1, 500, 5000)]
+    {
+        let [sync, delay, outage] = [sync, round_trip / 2, outage].map(Duration::from_millis);
+        let net = NetConfig {
+            delay: (delay, delay + POLL_INTERVAL / 5),
+            late_one_in: 0,
+            lost_one_in: 0,
+            ..NetConfig::default()
+        };
+        let disk = DiskConfig { sync: (sync, sync), stall_one_in: u64::MAX, ..DiskConfig::default() };
+        let config = WorldConfig { net, disk, ..WorldConfig::new(round_trip) };
+        assert!(env::passes(config, move |world| serve_by_default(world, outage)), "{sync:?}, {delay:?}");
     }
+}
+
+/// A leader whose disk hangs is replaced, although its heartbeats need no disk.
+async fn hang_the_leaders_disk(world: World) {
+    let mut cluster = Cluster::new(&world, &[]);
+    let leader = cluster.next_holder(None).await;
+    cluster.observe(WAIT).await;
+    let hung = Duration::from_secs(3600);
+    world.disk(leader).set_config(DiskConfig { sync: (hung, hung), ..DiskConfig::default() });
+    let (follower, mut longest) = (cluster.others(leader)[0], Duration::ZERO);
+    while cluster.holder().is_none_or(|holder| holder == leader) {
+        let started = world.now();
+        assert!(cluster.propose(follower, Command::Txn(Txn::default())).await);
+        longest = longest.max(world.now() - started);
+    }
+    assert!(longest < 2 * WAIT + WAIT / 5, "{longest:?}");
+}
+
+#[test]
+fn leader_with_a_hung_disk_is_replaced() {
+    let net = NetConfig { lost_one_in: 0, ..NetConfig::default() };
+    assert!(env::passes(WorldConfig { net, ..WorldConfig::new(1) }, hang_the_leaders_disk));
 }

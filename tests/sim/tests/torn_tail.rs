@@ -1,5 +1,4 @@
-//! A bit flip in the last write to the WAL looks like a torn tail, although that write was acknowledged. It must
-//! cost neither a committed entry nor a vote.
+//! A bit flip in the last write to the WAL must not pass for a torn tail, because that write was acknowledged.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +7,7 @@ use sim::env::{self, Crash, NetConfig, SimEnv, World, WorldConfig};
 use store_api::{
     Consistency, KeyRange, MemberId, Op, Range, StoreHandle, StoreLeaseId, Term, Txn, WriteContext,
 };
-use store_log::{Log, LogConfig, Vote};
+use store_log::{Log, LogConfig, OpenError, Vote};
 use store_raft::{Replica, ReplicaConfig};
 
 const WAIT: Duration = Duration::from_secs(10);
@@ -41,8 +40,8 @@ fn flip_last_write(world: &World, id: MemberId) {
     disk.damage(&segment, disk.last_write_offset(&segment).expect("a write"), 1).expect("the file exists");
 }
 
-/// Returns whether the write survived, or `None` if the flip hit an earlier write and was reported as corruption.
-async fn lose_the_last_write(world: World) -> Option<bool> {
+/// Returns whether the write survived.
+async fn lose_the_last_write(world: World) -> bool {
     let ids = world.members();
     let mut stores = Vec::new();
     for id in &ids {
@@ -67,21 +66,21 @@ async fn lose_the_last_write(world: World) -> Option<bool> {
     world.kill(torn, Crash::Process);
     flip_last_write(&world, torn);
     world.net().heal();
-    start(&world, torn).await?;
+    start(&world, torn).await;
     world.sleep(Duration::from_secs(5)).await;
 
     let store = start(&world, leader).await.expect("the disk is intact");
     let read = world.start(leader, |_: SimEnv| async move {
         store.range(&Range::now(KeyRange::key("last")), Consistency::Linearizable, WAIT).await
     });
-    Some(read.await.expect("the member runs").is_ok_and(|read| read.kvs.len() == 1))
+    read.await.expect("the member runs").is_ok_and(|read| read.kvs.len() == 1)
 }
 
 #[test]
 fn delayed_appends_do_not_let_a_torn_member_vote() {
     let run = |seed| env::run(WorldConfig::new(seed), lose_the_last_write).outcome.expect("the run finishes");
-    let survived: Vec<bool> = (1..=20).filter_map(run).collect();
-    assert!(survived.len() >= 10 && !survived.contains(&false), "{survived:?}");
+    let survived: Vec<bool> = (1..=10).map(run).collect();
+    assert!(!survived.contains(&false), "{survived:?}");
 }
 
 #[test]
@@ -89,12 +88,12 @@ fn a_saved_vote_is_never_part_of_a_torn_tail() {
     let vote = Vote { term: Term(2), voted_for: Some(MemberId(3)), committed: false };
     let open = async |env: SimEnv| {
         let config = LogConfig { first_segment_bytes: 64 << 10, ..LogConfig::default() };
-        Log::open(&env, Path::new("log"), config).await.expect("the WAL opens")
+        Log::open(&env, Path::new("log"), config).await
     };
     assert!(env::passes(WorldConfig::new(1), move |world: World| async move {
         let id = MemberId(1);
         let saved = world.start(id, move |env| async move {
-            let (log, _) = open(env).await;
+            let (log, _) = open(env).await.expect("the WAL opens");
             log.save_vote(vote).await.expect("the disk works");
             // Closing the log would write a watermark.
             log
@@ -102,7 +101,12 @@ fn a_saved_vote_is_never_part_of_a_torn_tail() {
         let _log = saved.await.expect("the member runs");
         world.kill(id, Crash::Process);
         flip_last_write(&world, id);
-        let recovered = world.start(id, move |env| async move { open(env).await.1 });
-        assert_eq!(recovered.await.expect("the member runs").state.vote, Some(vote));
+        let is_corrupt = |opened| matches!(opened, Err(OpenError::Corrupt { .. }));
+        assert!(
+            world
+                .start(id, move |env| async move { is_corrupt(open(env).await) })
+                .await
+                .expect("the member runs")
+        );
     }));
 }

@@ -184,7 +184,9 @@ impl Store for TestStore {
             keys: self.reader.view().key_count(),
             stored_bytes: self.reader.view().stored_bytes(),
             quota_bytes: 1 << 30,
-            election_millis: store_api::election_timeout::DEFAULT_MILLIS,
+            election_millis: 450,
+            needed_election_millis: 0,
+            no_leader: None,
             counters: store_api::metrics::StoreCounters::default(),
             matched: Vec::new(),
         }

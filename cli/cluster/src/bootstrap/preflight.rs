@@ -139,7 +139,7 @@ pub fn check_clock(skew: SignedDuration) -> Result<()> {
     Ok(())
 }
 
-/// Warns if fsync in `dir` is too slow for the default election timeout.
+/// Warns if fsync in `dir` is slow.
 pub fn check_disk(dir: &Path) -> Result<()> {
     let path = dir.join("fsync-probe");
     let measure = || {
@@ -153,7 +153,7 @@ pub fn check_disk(dir: &Path) -> Result<()> {
     if latency > LATENCY_MAX {
         tracing::warn!(
             ?latency,
-            "fsync is slow; put --dir on an SSD, or set --election-timeout to ten times this"
+            "fsync is slow; every write takes at least this long, so consider an SSD for --dir"
         );
     }
     Ok(())
@@ -171,7 +171,7 @@ pub fn check_peers<'a>(masters: impl Iterator<Item = (&'a String, &'a Ipv4Addr)>
                     tracing::warn!(
                         master,
                         ?rtt,
-                        "master is distant; set --election-timeout to ten times the round-trip time"
+                        "master is distant; a write that needs it takes at least this long"
                     );
                 }
             }

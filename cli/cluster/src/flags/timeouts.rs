@@ -7,8 +7,8 @@ use store::{Builder, TimeoutOverride};
 /// Raft timeout flags, named as in etcd.
 #[derive(Args, Clone, Debug)]
 pub struct TimeoutArgs {
-    /// Election timeout of this member in milliseconds; use ten times the round-trip time between members. Takes
-    /// precedence over the cluster's setting and needs no quorum [default: the cluster's setting, initially 330].
+    /// Fixed election timeout of this member in milliseconds [default: follows the latency of the network and the
+    /// disks, from 450].
     #[arg(long, env = "ETCD_ELECTION_TIMEOUT", value_name = "MILLISECONDS")]
     election_timeout: Option<u32>,
     /// Heartbeat interval in milliseconds, at most a fifth of the election timeout. If only one of the two flags

@@ -29,6 +29,7 @@ impl Verdict {
 /// Returns the verdict and the reasons for it.
 pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
     let mut reasons: Vec<String> = report.members.iter().filter_map(master_problem).collect();
+    reasons.extend(report.members.iter().filter_map(leader_problem));
     reasons.extend(task_problems(&report.members, &[Impact::Degraded, Impact::Unready]));
     if !report.quorum {
         reasons.push(
@@ -53,7 +54,7 @@ pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
 /// it does not change the verdict.
 pub fn warnings(report: &Report) -> Vec<String> {
     let members = &report.members;
-    let mut warnings = timeout_warnings(members);
+    let mut warnings: Vec<String> = members.iter().filter_map(timeout_warning).collect();
     warnings.extend(task_problems(members, &[Impact::Warning]));
     let backups: Vec<_> = members.iter().filter_map(|member| member.backups.as_ref()).collect();
     if !backups.is_empty() && backups.iter().all(|status| status.recovery_key.is_none()) {
@@ -68,28 +69,21 @@ pub fn warnings(report: &Report) -> Vec<String> {
     warnings
 }
 
-fn timeout_warnings(members: &[MasterReport]) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let mut timeouts = Vec::new();
-    for member in members {
-        let Some(replica) = &member.replica else { continue };
-        let running = replica.election_milliseconds;
-        let recommended = replica.recommended_election_milliseconds;
-        if store::is_election_timeout_too_short(running, recommended) {
-            warnings.push(format!(
-                "the election timeout of {running} ms is too short for the network or disk latency that {} \
-                 measures; restart the masters one at a time with --election-timeout {recommended}",
-                member.name
-            ));
-        }
-        timeouts.push(running);
-    }
-    if let (Some(min), Some(max)) = (timeouts.iter().min(), timeouts.iter().max())
-        && min != max
-    {
-        warnings.push(format!("election timeouts range from {min} to {max} ms; use the same on all masters"));
-    }
-    warnings
+/// Reports a fixed election timeout that is too short. Any other follows the latency by itself.
+fn timeout_warning(member: &MasterReport) -> Option<String> {
+    let replica = member.replica.as_ref()?;
+    let (fixed, needed) = (replica.election_milliseconds, replica.needed_election_milliseconds);
+    (needed / 2 > fixed).then(|| {
+        format!(
+            "the election timeout of {} is fixed at {fixed} ms, but latency calls for {needed} ms; restart it \
+             without --election-timeout",
+            member.name
+        )
+    })
+}
+
+fn leader_problem(member: &MasterReport) -> Option<String> {
+    Some(format!("{} has no leader: {}", member.name, member.replica.as_ref()?.no_leader.as_ref()?))
 }
 
 /// Describes the background jobs with one of `impacts` that are not healthy, each with its remedy.
@@ -199,18 +193,16 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_that_are_too_short_or_differ_are_reported() {
-        let with = |election_milliseconds, recommended_election_milliseconds| MasterReport {
+    fn only_a_fixed_timeout_that_is_too_short_is_reported() {
+        let with = |election_milliseconds, needed_election_milliseconds| MasterReport {
             replica: Some(Replica {
                 election_milliseconds,
-                recommended_election_milliseconds,
+                needed_election_milliseconds,
                 ..Replica::default()
             }),
             ..master("a", "Leader")
         };
-        assert_eq!(warn(vec![with(330, 330), with(330, 600)]), "");
-        assert_eq!(warn(vec![with(100, 330)]), "");
-        assert!(warn(vec![with(330, 1030)]).contains("--election-timeout 1030"));
-        assert!(warn(vec![with(330, 330), with(1500, 330)]).contains("from 330 to 1500 ms"));
+        assert_eq!(warn(vec![with(450, 3), with(2000, 2000), with(330, 600)]), "");
+        assert!(warn(vec![with(330, 1030)]).contains("without --election-timeout"));
     }
 }

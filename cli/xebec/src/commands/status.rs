@@ -16,18 +16,8 @@ use crate::flags::cluster::ClusterArgs;
 use crate::output::table;
 
 const COLUMNS: [&str; 9] = ["MEMBER", "ADDRESS", "PID", "ROLE", "TERM", "REVISION", "LAG", "DISK", "VERSION"];
-const WIDE_COLUMNS: [&str; 10] = [
-    "KEYS",
-    "STORED",
-    "COMPACTED",
-    "LOG",
-    "APPLIED",
-    "LEADER CHANGES",
-    "FSYNC",
-    "ELECTION",
-    "RECOMMENDED",
-    "STATE HASH",
-];
+const WIDE_COLUMNS: [&str; 9] =
+    ["KEYS", "STORED", "COMPACTED", "LOG", "APPLIED", "LEADER CHANGES", "FSYNC", "ELECTION", "STATE HASH"];
 /// The cell of a value that a master did not report.
 const UNKNOWN: &str = "-";
 
@@ -149,7 +139,6 @@ fn wide_cells(replica: &Replica) -> [String; WIDE_COLUMNS.len()] {
         replica.leader_changes.to_string(),
         mean_sync(replica),
         format!("{} ms", replica.election_milliseconds),
-        format!("{} ms", replica.recommended_election_milliseconds),
         replica.state_hash.clone(),
     ]
 }
@@ -205,7 +194,7 @@ mod tests {
         assert!(wide.contains("1.5 ms") && wide.contains("330 ms") && wide.contains("0.5 MiB"), "{wide}");
         let second = wide.lines().find(|line| line.starts_with("master-2")).unwrap_or_default();
         // Every column but the name, the address and the role.
-        assert_eq!(second.split_whitespace().filter(|cell| *cell == "-").count(), 16, "{wide}");
+        assert_eq!(second.split_whitespace().filter(|cell| *cell == "-").count(), 15, "{wide}");
         assert!(!narrow.contains("no master is reachable"), "{narrow}");
         assert!(render_members(vec![stopped], false).contains("no master is reachable"));
     }

@@ -2,7 +2,6 @@
 
 mod get;
 mod history;
-mod profile;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -11,7 +10,6 @@ use etcdmain::StoreArgs;
 
 use self::get::Get;
 use self::history::KeyHistory;
-use self::profile::Profile;
 
 /// Run a standalone etcd-compatible store member, or query a running one.
 #[derive(Args, Clone, Debug)]
@@ -27,7 +25,6 @@ pub(crate) struct StoreCommandArgs {
 enum StoreCommand {
     Get(Get),
     History(KeyHistory),
-    Profile(Profile),
 }
 
 /// Runs `xebec store` or one of its subcommands.
@@ -36,6 +33,5 @@ pub(crate) fn run(entry: &StoreCommandArgs) -> Result<()> {
         None => etcdmain::run(&entry.serve),
         Some(StoreCommand::Get(options)) => current_thread_runtime()?.block_on(get::run(options)),
         Some(StoreCommand::History(options)) => current_thread_runtime()?.block_on(history::run(options)),
-        Some(StoreCommand::Profile(options)) => current_thread_runtime()?.block_on(profile::run(options)),
     }
 }

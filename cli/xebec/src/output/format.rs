@@ -45,8 +45,3 @@ impl OutputArgs {
 pub(crate) fn print_value(value: &Value, output: Output) -> Result<()> {
     terminal::write(if output == Output::Yaml { ctl::to_yaml(value) } else { ctl::pretty_json(value) })
 }
-
-/// Prints lines to stdout.
-pub(crate) fn print_lines(lines: &[String]) -> Result<()> {
-    terminal::line(lines.join("\n"))
-}

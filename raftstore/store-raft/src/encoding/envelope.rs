@@ -10,7 +10,7 @@ use store_api::{Author, Command, LogIndex, Term, WrittenAt};
 
 use crate::encoding::codec::{self, CodecError};
 use crate::encoding::raft_types::{Payload, Proposal};
-use crate::encoding::raft_values::MembershipWire;
+use crate::encoding::raft_values::{Incarnations, MembershipWire, incarnations};
 
 /// The highest feature level of this release. Entries above level 1 are written only after every member
 /// reports support for them; see [`crate::membership::feature_negotiation`].
@@ -33,11 +33,14 @@ pub(crate) const PROPOSAL_TARGET: &str = "store_raft::proposal";
 
 const BLANK: u8 = 0;
 const PROPOSAL: u8 = 1;
-const MEMBERSHIP: u8 = 2;
+/// Tag of a membership of release 0.2.0.
+const LEGACY_MEMBERSHIP: u8 = 2;
 /// Tag of a timestamp followed by one proposal.
 const STAMPED: u8 = 3;
 /// Tag of a timestamp followed by length-prefixed proposals.
 const BATCHED: u8 = 4;
+/// Tag of a membership followed by its incarnations.
+const MEMBERSHIP: u8 = 5;
 
 /// The globally unique ID of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -161,7 +164,9 @@ pub(crate) fn payload_to_bytes(payload: &Payload) -> Bytes {
     match payload {
         Payload::Blank => Bytes::from_static(&[BLANK]),
         Payload::Normal(proposal) => proposal.bytes.clone(),
-        Payload::Membership(membership) => codec::encode(MEMBERSHIP, &MembershipWire::of(membership)),
+        Payload::Membership(membership) => {
+            codec::encode(MEMBERSHIP, &(MembershipWire::of(membership), incarnations(membership)))
+        }
     }
 }
 
@@ -170,11 +175,15 @@ pub(crate) fn payload_from_bytes(bytes: Bytes) -> Result<Payload, CodecError> {
     match bytes.first() {
         Some(&BLANK) if bytes.len() == 1 => Ok(Payload::Blank),
         Some(&PROPOSAL | &STAMPED | &BATCHED) => Ok(Payload::Normal(Proposal { bytes })),
-        Some(&MEMBERSHIP) => {
-            let wire: MembershipWire = codec::decode(MEMBERSHIP, &bytes)?;
-            Ok(Payload::Membership(wire.into_membership()?))
+        Some(&LEGACY_MEMBERSHIP) => {
+            let wire: MembershipWire = codec::decode(LEGACY_MEMBERSHIP, &bytes)?;
+            Ok(Payload::Membership(wire.into_membership(None)?))
         }
-        Some(&found) => Err(CodecError::Format { found, known: BATCHED }),
+        Some(&MEMBERSHIP) => {
+            let (wire, incarnations): (MembershipWire, Incarnations) = codec::decode(MEMBERSHIP, &bytes)?;
+            Ok(Payload::Membership(wire.into_membership(Some(incarnations))?))
+        }
+        Some(&found) => Err(CodecError::Format { found, known: MEMBERSHIP }),
         None => Err(CodecError::Empty),
     }
 }

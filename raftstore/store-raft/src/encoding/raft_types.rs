@@ -8,6 +8,7 @@ use openraft::impls::{BoxedErrorSource, InlineBatch, OneshotResponder};
 use openraft::vote::leader_id_std;
 use openraft::{EntryPayload, LogId, OptionalSend, RaftTypeConfig};
 use store_api::Member;
+use store_election::{Addressee, Incarnation};
 use store_env::Runtime;
 
 /// The openraft type configuration for runtime `R`.
@@ -65,16 +66,28 @@ impl Display for Proposal {
 
 /// A member as stored in openraft's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Peer(pub(crate) Member);
+pub(crate) struct Peer {
+    pub(crate) member: Member,
+    /// The only incarnation whose votes and acknowledgments count, once a leader has named it.
+    pub(crate) incarnation: Option<Incarnation>,
+}
+
+impl Peer {
+    /// Returns the addressee of a vote request or a poll.
+    pub(crate) fn addressee(&self) -> Addressee {
+        self.incarnation.map_or(Addressee::Founder, Addressee::Named)
+    }
+}
 
 impl Default for Peer {
     /// Returns a member without an address, as needed by openraft's conformance suite.
     fn default() -> Peer {
-        Peer(Member {
+        let member = Member {
             id: store_api::MemberId(0),
             name: String::new(),
             peer_address: String::new(),
             client_url: String::new(),
-        })
+        };
+        Peer { member, incarnation: None }
     }
 }

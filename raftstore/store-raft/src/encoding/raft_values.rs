@@ -4,9 +4,12 @@
 //! openraft numbers log entries from 0 and the store from 1. This is the only module that converts between
 //! the two.
 
+use std::collections::BTreeMap;
+
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use store_api::{LogIndex, Member, MemberId, Term};
+use store_election::{Ballot, Incarnation, founding_voters};
 use store_log::{LogPosition, Vote};
 
 use crate::encoding::codec::CodecError;
@@ -39,6 +42,10 @@ impl VoteWire {
             member: MemberId(vote.leader_id.voted_for),
             committed: vote.committed,
         }
+    }
+
+    pub(crate) fn ballot(self) -> Ballot {
+        Ballot { term: self.term, member: self.member }
     }
 
     pub(crate) fn vote(self) -> RaftVote {
@@ -89,7 +96,28 @@ pub(crate) fn log_id_from_stored(position: LogPosition) -> RaftLogId {
     PositionWire { term: position.term, index: position.index }.log_id()
 }
 
-/// The serialized form of a membership configuration.
+/// The incarnation of every data directory and member of release 0.2.0, which had none.
+pub(crate) const LEGACY_INCARNATION: Incarnation = Incarnation(0);
+
+/// The incarnations that a membership names. They are stored after it, except by release 0.2.0.
+pub(crate) type Incarnations = BTreeMap<MemberId, Incarnation>;
+
+/// Returns the incarnations that `membership` names.
+pub(crate) fn incarnations(membership: &Membership) -> Incarnations {
+    membership.nodes().filter_map(|(id, peer)| Some((MemberId(*id), peer.incarnation?))).collect()
+}
+
+/// Returns the membership with which a cluster of `members` starts.
+pub(crate) fn founding_membership(members: &[Member]) -> Result<Membership, CodecError> {
+    let voters = founding_voters(members.iter().map(|member| member.id).collect());
+    let wire = MembershipWire {
+        voters: voters.into_iter().map(Vec::from_iter).collect(),
+        members: members.iter().map(|member| (member.id, member.clone())).collect(),
+    };
+    wire.into_membership(Some(Incarnations::new()))
+}
+
+/// The serialized form of a membership configuration, without its [`Incarnations`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MembershipWire {
     /// One voter set, or two during joint consensus.
@@ -103,15 +131,26 @@ impl MembershipWire {
         let voters = membership.get_joint_config().iter();
         MembershipWire {
             voters: voters.map(|set| set.iter().copied().map(MemberId).collect()).collect(),
-            members: membership.nodes().map(|(id, peer)| (MemberId(*id), peer.0.clone())).collect(),
+            members: membership.nodes().map(|(id, peer)| (MemberId(*id), peer.member.clone())).collect(),
         }
     }
 
-    pub(crate) fn into_membership(self) -> Result<Membership, CodecError> {
+    pub(crate) fn into_membership(
+        self,
+        incarnations: Option<Incarnations>,
+    ) -> Result<Membership, CodecError> {
+        let mut peers = BTreeMap::new();
+        for (id, member) in self.members {
+            let has_started =
+                !member.client_url.is_empty() || self.voters.iter().any(|set| set.contains(&id));
+            let incarnation = match &incarnations {
+                Some(incarnations) => incarnations.get(&id).copied(),
+                None => has_started.then_some(LEGACY_INCARNATION),
+            };
+            peers.insert(id.0, Peer { member, incarnation });
+        }
         let voters = self.voters.into_iter().map(|set| set.into_iter().map(|id| id.0).collect()).collect();
-        let members: std::collections::BTreeMap<u64, Peer> =
-            self.members.into_iter().map(|(id, member)| (id.0, Peer(member))).collect();
-        Membership::new(voters, members).map_err(|error| CodecError::Malformed(error.to_string()))
+        Membership::new(voters, peers).map_err(|error| CodecError::Malformed(error.to_string()))
     }
 }
 
@@ -130,12 +169,16 @@ impl StoredMembershipWire {
         }
     }
 
-    pub(crate) fn into_stored(self) -> Result<StoredMembership, CodecError> {
+    pub(crate) fn into_stored(
+        self,
+        incarnations: Option<Incarnations>,
+    ) -> Result<StoredMembership, CodecError> {
         match self.membership {
             None => Ok(StoredMembership::default()),
-            Some(wire) => {
-                Ok(StoredMembership::new(self.at.map(PositionWire::log_id), wire.into_membership()?))
-            }
+            Some(wire) => Ok(StoredMembership::new(
+                self.at.map(PositionWire::log_id),
+                wire.into_membership(incarnations)?,
+            )),
         }
     }
 }

@@ -1,9 +1,13 @@
 //! The request and reply messages of the peer RPCs. Field and variant order is part of the wire format.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use store_api::{LogIndex, Member, MemberId, Revision, StoreLeaseId, Term};
+use store_election::{Addressee, Incarnation, Refusal};
 use store_env::PeerCallError;
 
 use crate::encoding::codec::{self, CodecError};
@@ -11,11 +15,8 @@ use crate::encoding::envelope::{payload_from_bytes, payload_to_bytes};
 use crate::encoding::raft_types::Entry;
 use crate::encoding::raft_values::{PositionWire, VoteWire};
 
-/// The format version of peer messages.
-const PEER_FORMAT: u8 = 1;
-/// The format version of an [`Append`] that is followed by the leader's election timeout. A member that does not
-/// know it rejects the request, and so never acknowledges a timeout that it would not honor.
-const APPEND_WITH_TIMEOUT_FORMAT: u8 = 2;
+/// The format version of peer messages. Release 0.2.0 used 1 and 2, and cannot be a peer.
+const PEER_FORMAT: u8 = 3;
 
 /// Encodes a peer message.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
@@ -24,17 +25,18 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
 
 /// Decodes a request from a peer.
 pub(crate) fn decode_call<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PeerCallError> {
-    codec::decode(PEER_FORMAT, bytes).map_err(invalid_call)
-}
-
-fn invalid_call(error: CodecError) -> PeerCallError {
-    refused(format!("failed to decode request: {error}"))
+    codec::decode(PEER_FORMAT, bytes).map_err(|error| refused(format!("failed to decode request: {error}")))
 }
 
 /// Decodes a reply from a peer.
 pub(crate) fn decode_reply<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PeerCallError> {
     codec::decode(PEER_FORMAT, bytes)
         .map_err(|error| PeerCallError::Refused(format!("failed to decode reply: {error}")))
+}
+
+/// Converts a duration for a message, rounding down.
+pub(crate) fn millis(duration: Duration) -> u32 {
+    u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// Returns the error with which a member rejects a call.
@@ -59,49 +61,60 @@ impl EntryWire {
     }
 }
 
-/// Raft's AppendEntries request. Without entries, it is a heartbeat.
+/// Raft's AppendEntries request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Append {
+    pub(crate) to: Addressee,
     pub(crate) vote: VoteWire,
     pub(crate) previous: Option<PositionWire>,
     pub(crate) entries: Vec<EntryWire>,
     pub(crate) committed: Option<PositionWire>,
-    /// Remaining time of the sender's leader lease when this was sent. Safety does not depend on it.
-    pub(crate) lease_left_ms: u64,
+    /// Whether the request that carries `previous` may still be in flight, so that this one can overtake it.
+    pub(crate) is_pipelined: bool,
 }
 
-impl Append {
-    /// Encodes the request. An acknowledgment promises to honor `election_millis`, the leader's election timeout,
-    /// or the cluster's if there is none.
-    pub(crate) fn encode(&self, election_millis: Option<u32>) -> Bytes {
-        match election_millis {
-            None => encode(self),
-            Some(millis) => codec::encode(APPEND_WITH_TIMEOUT_FORMAT, &(self, millis)),
-        }
-    }
+/// A leader's request for a promise not to vote. The reply is a [`Verdict`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Heartbeat {
+    pub(crate) to: Addressee,
+    pub(crate) term: Term,
+    pub(crate) timeout_ms: u32,
+    /// Remaining time of the sender's leader lease when this was sent. Safety does not depend on it.
+    pub(crate) lease_left_ms: u32,
+}
 
-    /// The inverse of [`Append::encode`].
-    pub(crate) fn decode(bytes: &[u8]) -> Result<(Append, Option<u32>), PeerCallError> {
-        if bytes.first() != Some(&APPEND_WITH_TIMEOUT_FORMAT) {
-            return Ok((decode_call(bytes)?, None));
-        }
-        let (append, millis) = codec::decode(APPEND_WITH_TIMEOUT_FORMAT, bytes).map_err(invalid_call)?;
-        Ok((append, Some(millis)))
-    }
+/// Raft's PreVote request. The reply is a [`Verdict`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Poll {
+    pub(crate) to: Addressee,
+    pub(crate) last: Option<PositionWire>,
+    /// If not, the sender only wants to know why it has no leader.
+    pub(crate) is_candidate: bool,
+    /// A committed membership entry that includes the sender.
+    pub(crate) member_since: Option<LogIndex>,
+}
+
+/// The reply to [`Heartbeat`] and [`Poll`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Verdict {
+    /// The length of the promise, which is zero for a poll.
+    pub(crate) promised_ms: Result<u32, Refusal>,
+    /// How long the member's next fsync is expected to take.
+    pub(crate) sync_latency_ms: u32,
 }
 
 /// The reply to [`Append`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendReply {
     Success,
-    PartialSuccess(Option<PositionWire>),
     Conflict,
     HigherVote(VoteWire),
 }
 
-/// Raft's RequestVote or PreVote request.
+/// Raft's RequestVote request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteCall {
+    pub(crate) to: Addressee,
     pub(crate) vote: VoteWire,
     pub(crate) last: Option<PositionWire>,
     /// Whether the election is part of a leadership transfer.
@@ -119,6 +132,7 @@ pub(crate) struct VoteReply {
 /// One chunk of a snapshot file (Raft's InstallSnapshot request).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
+    pub(crate) to: Addressee,
     pub(crate) vote: VoteWire,
     pub(crate) last: PositionWire,
     /// The length of the whole file, in bytes.
@@ -232,8 +246,7 @@ pub(crate) struct StatusReply {
     pub(crate) revision: Revision,
     pub(crate) state_hash: u64,
     pub(crate) feature_level: u32,
-    /// Whether the member truncated its log and has not caught up since.
-    pub(crate) must_catch_up: bool,
+    pub(crate) incarnation: Incarnation,
 }
 
 /// The identity and member list of a cluster.
@@ -241,8 +254,10 @@ pub(crate) struct StatusReply {
 pub struct ClusterInfo {
     /// The cluster ID.
     pub cluster_id: String,
-    /// All voters and learners. A member without a client URL has never started.
+    /// All voters and learners.
     pub members: Vec<Member>,
+    /// The members whose incarnation is named. An empty data directory cannot take their place.
+    pub started: BTreeSet<MemberId>,
 }
 
 /// A membership change request, sent to the leader.

@@ -1,54 +1,55 @@
-//! The leadership monitor: follows openraft's leader election and membership state and passes changes on to
+//! The leadership monitor: runs the heartbeats, follows openraft's leader and membership, and passes changes on to
 //! the rest of the replica.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use futures::future::{Either, select};
+use futures::StreamExt;
+use futures::future::{Either, pending, select};
+use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{AsyncRuntime, ServerState};
-use store_api::MemberId;
+use store_election::DEFAULT_TIMEOUT;
 use store_env::{BootInstant, Env};
 use store_probes::Mutant;
 use tokio::sync::watch;
 
 use crate::encoding::raft_types::StoredMembership;
-use crate::leadership::catch_up::VoteGuard;
+use crate::leadership::heartbeat::Sender;
 use crate::leadership::status::Leadership;
 use crate::state::ReplicaState;
+use crate::storage::data_dir;
 
-/// Number of election timeouts without leader contact after which a member reports that there is no leader.
-const LEADERLESS_AFTER: u32 = 5;
+/// Interval between two warnings that there is no leader.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which the recorded election timeout is raised if necessary, and how rarely it is lowered.
+const RECORD_INTERVAL: Duration = Duration::from_millis(200);
+const LOWER_EVERY: u64 = 50;
 
 /// Publishes the membership to the Raft clients, which outlive changes of a peer's address.
 pub(crate) type MembershipSender = watch::Sender<Arc<StoredMembership>>;
 
-/// Tracks leadership and membership until the replica stops. Updates the lease tracker, notifies subscribers
-/// of leader lease and peer address changes, and stops the replica if openraft fails.
-pub(crate) async fn run<E: Env>(
-    leadership: &Leadership<E>,
-    votes: &VoteGuard<E>,
-    membership: &MembershipSender,
-) {
+/// Tracks leadership and membership until the replica stops. Stops it if openraft fails, or if the cluster goes on
+/// without this member.
+pub(crate) async fn run<E: Env>(leadership: &Leadership<E>, membership: &MembershipSender) {
     let state = &*leadership.state;
     let mut server_metrics = state.raft.server_metrics();
-    // Short enough to signal a lost lease promptly. Safety does not depend on the signal.
-    let tick = state.config.timings.heartbeat / 3;
+    let mut heartbeats = Sender::new(leadership);
+    let mut warn_at = BootInstant(0);
+    let mut event = None;
     let mut last = None;
     let mut leader = None;
-    let mut contact = Contact { leader: None, at: state.env.now() };
-    loop {
-        leadership.update_tracker();
+    while state.stop_reason().is_none() {
         publish_membership(state, membership);
-        contact = track_contact(leadership, contact);
-        // openraft is expected to stop once the replica has.
-        if let Some(fatal) = fatal(state).filter(|_| state.stop_reason().is_none()) {
+        heartbeats.step(event.take());
+        if let Some(fatal) = fatal(state) {
             tracing::error!(reason = %fatal, "stopping replica after a fatal Raft error");
             state.stop(&fatal);
-        }
-        let leads = server_metrics.borrow_watched().state == ServerState::Leader;
-        if leads && votes.must_catch_up() {
-            votes.finish().await;
+        } else if leadership.is_replaced.load(Ordering::Relaxed) {
+            stop_replaced(state).await;
+        } else if heartbeats.is_removed {
+            stop_removed(state).await;
         }
         let lease = leadership.leader_lease().map(|lease| (lease.holder.id, lease.term));
         if lease != last {
@@ -62,44 +63,82 @@ pub(crate) async fn run<E: Env>(
             last = lease;
             leadership.lease_changes.send_modify(|count| *count += 1);
         }
-        if state.stop_reason().is_some() {
-            return;
+        let now = state.env.now();
+        if now >= warn_at && leadership.is_leaderless() {
+            tracing::warn!("no leader: {}", leadership.explain_no_leader());
+            warn_at = now.plus(WARNING_INTERVAL);
         }
-        let changed = std::pin::pin!(server_metrics.changed());
-        let sleep = std::pin::pin!(E::Runtime::sleep(tick));
-        match select(state.stopping(), select(changed, sleep)).await {
+        let next_tick = state.election.timer.lock().next_tick(now);
+        let completed = async {
+            match heartbeats.pending.next().await {
+                Some(event) => event,
+                None => pending().await,
+            }
+        };
+        let (changed, tick) = (pin!(server_metrics.changed()), pin!(E::Runtime::sleep(next_tick.since(now))));
+        match select(pin!(completed), select(changed, tick)).await {
+            Either::Left((completed, _)) => event = Some(completed),
             Either::Right((Either::Left((Err(_), _)), _)) => {
                 state.stop(fatal(state).as_deref().unwrap_or("Raft has shut down"));
             }
-            Either::Left(_) | Either::Right(_) => {}
+            Either::Right(_) => {}
         }
     }
+    leadership.lease_changes.send_modify(|count| *count += 1);
 }
 
-/// The last known leader and the time of the last contact with a leader.
-#[derive(Clone, Copy)]
-struct Contact {
-    leader: Option<MemberId>,
-    at: BootInstant,
+/// Stops a member that has learned that it lost its data. Its next start reports damage, which a master repairs.
+async fn stop_replaced<E: Env>(state: &ReplicaState<E>) {
+    let member = &state.config.member;
+    let reason = format!(
+        "member {} ({:x}) has already been bootstrapped, but lost its data",
+        member.name, member.id.0
+    );
+    if let Err(error) = data_dir::quarantine(&state.env, &reason).await {
+        tracing::error!(%error, "failed to write quarantine marker");
+    }
+    state
+        .stop(&format!("{reason}; remove it from the cluster and add it again with an empty data directory"));
 }
 
-/// Updates the last leader contact and the `leaderless` flag.
-fn track_contact<E: Env>(leadership: &Leadership<E>, before: Contact) -> Contact {
-    let state = &leadership.state;
-    let timeout = state.config.timings.election_max;
-    let (leader, now) = (state.leader_id(), state.env.now());
-    let is_new = leader.is_some() && leader != before.leader;
-    let in_contact = leadership.tracker.lock().has_leader_since(now.minus(timeout), now);
-    let at = if is_new || in_contact { now } else { before.at };
-    leadership.leaderless.store(now.since(at) > timeout * LEADERLESS_AFTER, Ordering::Relaxed);
-    Contact { leader: leader.or(before.leader), at }
+async fn stop_removed<E: Env>(state: &ReplicaState<E>) {
+    let reason = "the member has been permanently removed from the cluster; to return, it must join again with an \
+                  empty data directory";
+    if let Err(error) = data_dir::mark_removed(&state.env, reason).await {
+        tracing::error!(%error, "failed to write removal marker");
+    }
+    state.stop(reason);
+}
+
+/// Keeps the election timeout on the disk at least as long as the one in use, until the replica stops. Until it is,
+/// this member's promises are shorter than its leader asks for.
+pub(crate) async fn record_timeouts<E: Env>(state: &ReplicaState<E>) {
+    for round in 1_u64.. {
+        let now = state.env.now();
+        let in_use = state.election_timeout();
+        let needed = state.election.timer.lock().needed(now).max(in_use);
+        // With a margin, so that small changes need no write.
+        let wanted = if needed > DEFAULT_TIMEOUT { needed * 5 / 4 } else { DEFAULT_TIMEOUT };
+        let recorded = state.election.voter.lock().recorded_timeout();
+        if needed > recorded || (round.is_multiple_of(LOWER_EVERY) && wanted < recorded * 7 / 8) {
+            let timeout = state.election.voter.lock().begin_record(now, wanted);
+            match data_dir::save_promise(&state.env, timeout).await {
+                Ok(()) => state.election.voter.lock().finish_record(timeout),
+                Err(error) => tracing::debug!(%error, "failed to record the election timeout"),
+            }
+        }
+        if state.sleep_or_stop(RECORD_INTERVAL).await.is_break() {
+            return;
+        }
+    }
 }
 
 /// Returns the fatal error that stopped openraft, if any.
 fn fatal<E: Env>(state: &ReplicaState<E>) -> Option<String> {
     let receiver = state.raft.metrics();
     let metrics = receiver.borrow_watched();
-    metrics.running_state.as_ref().err().map(|fatal| match fatal {
+    // openraft is expected to stop once the replica has.
+    metrics.running_state.as_ref().err().filter(|_| state.stop_reason().is_none()).map(|fatal| match fatal {
         openraft::errors::Fatal::StorageError(error) => format!("storage failed: {error}"),
         other => other.to_string(),
     })

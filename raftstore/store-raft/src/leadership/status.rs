@@ -1,61 +1,66 @@
 //! This member's view of leadership: the current leader, the leader lease and the peers that are reachable.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use store_api::{LeaderLease, MemberId, Term, election_timeout};
+use store_api::{LeaderLease, MemberId, Term};
 use store_env::{BootInstant, Env};
 use tokio::sync::watch;
 
-use crate::leadership::leader_lease::LeaseTracker;
 use crate::state::ReplicaState;
 
 /// Number of election timeouts without an acknowledgment after which a member is considered unreachable.
 pub(crate) const UNREACHABLE_AFTER: u32 = 2;
-
-/// The leader lease as last announced by the leader.
-#[derive(Clone, Copy, Debug, Default)]
-struct AnnouncedLease {
-    term: Term,
-    until: BootInstant,
-}
+/// Number of election timeouts without leader contact after which a member reports that there is no leader.
+const LEADERLESS_AFTER: u32 = 4;
 
 /// Tracks leadership as seen by this member. [`crate::leadership::monitor`] keeps it up to date.
 pub(crate) struct Leadership<E: Env> {
     pub(crate) state: Arc<ReplicaState<E>>,
-    /// Shared with the Raft clients, which record acknowledgments in it.
-    pub(crate) tracker: Arc<Mutex<LeaseTracker>>,
     /// Incremented whenever the holder or term of the leader lease changes.
     pub(crate) lease_changes: watch::Sender<u64>,
     /// Number of leader changes since startup.
     pub(crate) leader_changes: AtomicU64,
-    /// Whether there has been no contact with a leader for several election timeouts.
-    pub(crate) leaderless: AtomicBool,
-    announced: Mutex<AnnouncedLease>,
+    /// Set when the member is about to stop, and must not become the leader.
+    pub(crate) is_retiring: AtomicBool,
+    /// Set when a leader has named another incarnation of this member.
+    pub(crate) is_replaced: AtomicBool,
+    /// The term and the end of the leader lease, as the leader last announced them.
+    pub(crate) announced: Mutex<(Term, BootInstant)>,
+    /// Why each voter did not agree to the latest heartbeat or poll.
+    pub(crate) objections: Mutex<BTreeMap<MemberId, String>>,
 }
 
 impl<E: Env> Leadership<E> {
-    pub(crate) fn new(state: Arc<ReplicaState<E>>, tracker: Arc<Mutex<LeaseTracker>>) -> Self {
+    pub(crate) fn new(state: Arc<ReplicaState<E>>) -> Self {
         Leadership {
             state,
-            tracker,
             lease_changes: watch::Sender::new(0),
             leader_changes: AtomicU64::new(0),
-            leaderless: AtomicBool::new(false),
+            is_retiring: AtomicBool::new(false),
+            is_replaced: AtomicBool::new(false),
             announced: Mutex::default(),
+            objections: Mutex::default(),
         }
     }
 
-    /// Returns the term and expiry of the leader lease if this member holds it. Callers must first check that
-    /// the term's first entry is applied, so that any change of the election timeout is visible.
+    /// Returns the term in which openraft is the leader.
+    pub(crate) fn raft_leads(&self) -> Option<Term> {
+        let receiver = self.state.raft.server_metrics();
+        let metrics = receiver.borrow_watched();
+        (metrics.state == ServerState::Leader).then_some(Term(metrics.vote.leader_id.term))
+    }
+
+    /// Returns the term and expiry of the leader lease if this member holds it.
     pub(crate) fn lease_held(&self, now: BootInstant) -> Option<(Term, BootInstant)> {
-        let mixed_timeouts = self.state.storage.reader.setting(election_timeout::CURRENT_SETTING).version > 0;
-        self.tracker.lock().held(now, mixed_timeouts)
+        let (term, voters) = (self.raft_leads()?, self.state.voters());
+        Some((term, self.state.election.voter.lock().lease(now, term, &voters)?))
     }
 
     /// Returns the term in which this member holds the leader lease, once it has applied that term's first
@@ -65,41 +70,34 @@ impl<E: Env> Leadership<E> {
         self.lease_held(now).map(|(term, _)| term).filter(|term| *term == applied_term)
     }
 
-    /// Records an acknowledged append from the leader of `term`, whose lease has `lease_left` remaining.
-    pub(crate) fn record_leader_append(&self, term: Term, lease_left: Duration) {
-        let now = self.state.env.now();
-        self.tracker.lock().record_leader_contact(now);
-        let mut announced = self.announced.lock();
-        if term >= announced.term {
-            *announced = AnnouncedLease { term, until: now.plus(lease_left) };
-        }
+    /// Returns whether there has been no contact with a leader for several election timeouts.
+    pub(crate) fn is_leaderless(&self) -> bool {
+        let (now, timer) = (self.state.env.now(), self.state.election.timer.lock());
+        timer.leaderless_for(now) > timer.timeout(now) * LEADERLESS_AFTER
     }
 
     /// Returns the leader to report to clients: the one that openraft `named`, unless there has been no
     /// contact for a long time. openraft keeps naming the last leader on both sides of a partition.
     pub(crate) fn reported_leader(&self, named: Option<u64>) -> Option<MemberId> {
-        named.filter(|_| !self.leaderless.load(Ordering::Relaxed)).map(MemberId)
+        named.filter(|_| !self.is_leaderless()).map(MemberId)
     }
 
-    /// Updates the lease tracker with the current voters and this member's role.
-    pub(crate) fn update_tracker(&self) {
-        let voters = self.state.voters();
-        let (state, vote) = {
-            let receiver = self.state.raft.server_metrics();
-            let metrics = receiver.borrow_watched();
-            (metrics.state, metrics.vote)
+    /// Explains why there is no leader, as far as this member can tell.
+    pub(crate) fn explain_no_leader(&self) -> String {
+        let voters = self.state.membership().voter_ids().count();
+        let mut text = match voters {
+            0 => return "this member has no data, and no leader has contacted it".to_owned(),
+            _ if self.state.is_founding() => format!("the first election needs all {voters} initial members"),
+            _ => format!("an election needs {} of {voters} voters", voters / 2 + 1),
         };
-        let term = vote.leader_id.term;
-        let mut tracker = self.tracker.lock();
-        tracker.set_voters(voters);
-        if state == ServerState::Leader {
-            tracker.lead(Term(term));
-        } else if vote.leader_id.voted_for == self.state.config.member.id.0 {
-            // This member is a candidate or has just been elected.
-            tracker.step_down(Term(term.saturating_sub(1)));
-        } else {
-            tracker.step_down(Term(term));
+        for (id, objection) in self.objections.lock().clone() {
+            let _ = write!(text, "; {}: {objection}", self.state.member_name(id));
         }
+        let sync = self.state.storage.log.sync_latency();
+        if sync >= Duration::from_secs(1) {
+            let _ = write!(text, "; an fsync of this member takes {:.1} s", sync.as_secs_f64());
+        }
+        text
     }
 
     /// Returns the leader lease as seen by this member.
@@ -118,8 +116,8 @@ impl<E: Env> Leadership<E> {
             }
             until.since(now)
         } else {
-            let announced = *self.announced.lock();
-            if announced.term == leader.term { announced.until.since(now) } else { Duration::ZERO }
+            let (term, until) = *self.announced.lock();
+            if term == leader.term { until.since(now) } else { Duration::ZERO }
         };
         Some(LeaderLease {
             holder: leader.member,
@@ -134,8 +132,7 @@ impl<E: Env> Leadership<E> {
     /// Returns this member and the peers that recently acknowledged it. Empty unless this member is the
     /// leader.
     pub(crate) fn live(&self) -> BTreeSet<MemberId> {
-        let timings = &self.state.config.timings;
-        let since = self.state.env.now().minus(timings.election_max * UNREACHABLE_AFTER);
-        self.tracker.lock().acked_since(since)
+        let since = self.state.env.now().minus(self.state.election_timeout() * UNREACHABLE_AFTER);
+        self.state.election.timer.lock().followers_since(since)
     }
 }

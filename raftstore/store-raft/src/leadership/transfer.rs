@@ -1,11 +1,11 @@
-//! Leadership transfer. The leader always gives up the leader lease first;
-//! [`crate::leadership::leader_lease`] explains why. The etcd counterpart is `MoveLeader`.
+//! Leadership transfer. The leader gives up the leader lease first, which releases its followers from their
+//! promises. The etcd counterpart is `MoveLeader`.
 
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
-use store_api::{MemberId, Term};
+use store_api::MemberId;
 use store_env::Env;
 
 use crate::deadline::{Deadline, RETRY_DELAY};
@@ -14,11 +14,13 @@ use crate::leadership::status::Leadership;
 
 /// Timeout of a leadership transfer.
 const TRANSFER_WAIT: Duration = Duration::from_secs(3);
+/// The longest time for which a transfer delays a shutdown.
+const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Gives up the leader lease, transfers leadership to `to` and waits for a new leader. This member must be
 /// the leader.
 pub(crate) async fn transfer_and_wait<E: Env>(
-    leadership: &Arc<Leadership<E>>,
+    leadership: &Leadership<E>,
     to: MemberId,
 ) -> Result<(), TransferError> {
     let leader = leadership.state.leader().filter(|leader| leader.is_self).ok_or(TransferError::NotLeader)?;
@@ -28,13 +30,8 @@ pub(crate) async fn transfer_and_wait<E: Env>(
     if !leadership.state.membership().voter_ids().any(|voter| voter == to.0) {
         return Err(TransferError::NotVoter(to));
     }
-    // Use a separate task, so that a canceled caller cannot leave the transfer half started.
-    let owned = leadership.clone();
-    let started = E::Runtime::spawn(async move { start(&owned, to).await }).await;
-    if !started.is_ok_and(|started| started) {
-        return Err(TransferError::NotLeader);
-    }
-    let deadline = Deadline::<E>::after(leadership.state.config.timings.scaled(TRANSFER_WAIT));
+    start(leadership, to).await;
+    let deadline = Deadline::<E>::after(leadership.state.scaled(TRANSFER_WAIT));
     loop {
         if leadership.state.leader().is_some_and(|now| now.term > leader.term) {
             return Ok(());
@@ -45,22 +42,28 @@ pub(crate) async fn transfer_and_wait<E: Env>(
     }
 }
 
-/// Gives up the leader lease and asks openraft to transfer leadership to `to`. Returns whether the
-/// transfer was started.
-pub(crate) async fn start<E: Env>(leadership: &Leadership<E>, to: MemberId) -> bool {
+/// Gives up the leader lease and asks openraft to transfer leadership to `to`. If that fails, an ordinary election
+/// follows.
+pub(crate) async fn start<E: Env>(leadership: &Leadership<E>, to: MemberId) {
     let state = &leadership.state;
-    leadership.tracker.lock().suspend();
-    if state.raft.trigger().transfer_leader(to.0).await.is_err() {
-        return false;
+    if let Some(term) = leadership.raft_leads() {
+        state.election.voter.lock().release(term);
+        state.raft.trigger().transfer_leader(to.0).await.ok();
     }
-    // This request is processed after the trigger, so the transfer started in this term or an earlier
-    // one.
-    match state.raft.with_raft_state(|state| state.vote_ref().leader_id().term).await {
-        Ok(term) => {
-            leadership.tracker.lock().transfer_started(Term(term));
-            true
-        }
-        Err(_) => false,
+}
+
+/// Prepares for a shutdown: this member no longer campaigns, and hands its leadership to another voter.
+pub(crate) async fn retire<E: Env>(leadership: &Leadership<E>) {
+    leadership.is_retiring.store(true, Ordering::Relaxed);
+    let Some(to) = best_target(leadership).filter(|_| leadership.state.stop_reason().is_none()) else {
+        return;
+    };
+    // The successor may be shutting down too.
+    let deadline = Deadline::<E>::after(leadership.state.scaled(Duration::ZERO).min(HANDOVER_WAIT_MAX));
+    let to_name = leadership.state.member_name(to);
+    match deadline.limit(transfer_and_wait(leadership, to)).await {
+        Some(Ok(())) => tracing::info!(to = to_name, "handed over the leadership"),
+        _ => tracing::info!(to = to_name, "stopping before a successor was elected"),
     }
 }
 

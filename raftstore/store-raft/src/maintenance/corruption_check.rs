@@ -116,7 +116,7 @@ async fn poll_voters<E: Env>(state: &ReplicaState<E>, timeout: Duration) -> Opti
 
 /// Returns whether the current state must not be put into a snapshot, because it may have diverged.
 pub(crate) async fn is_disputed<E: Env>(state: &ReplicaState<E>) -> bool {
-    poll_voters(state, state.config.timings.election_max).await;
+    poll_voters(state, state.election_timeout()).await;
     state.storage.progress.is_disputed.load(Ordering::Relaxed)
 }
 
@@ -178,7 +178,7 @@ async fn quarantine<E: Env>(leadership: &Leadership<E>, entry: LogIndex) {
 pub(crate) async fn state_hash<E: Env>(state: &ReplicaState<E>, entry: LogIndex) -> HashReply {
     let progress = &state.storage.progress;
     // The caller may be slightly ahead of this member.
-    Deadline::<E>::after(state.config.timings.election_max).limit(progress.wait_for_index(entry)).await;
+    Deadline::<E>::after(state.election_timeout()).limit(progress.wait_for_index(entry)).await;
     HashReply { hash: progress.state_hash_after(entry) }
 }
 

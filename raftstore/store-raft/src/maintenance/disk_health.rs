@@ -217,7 +217,7 @@ impl<E: Env> DiskMonitor<E> {
             };
             // A peer that does not respond, or whose release lacks this RPC, is neither a transfer target nor
             // counted as full.
-            let (members, timeout) = (self.state.members(), self.state.config.timings.election_max);
+            let (members, timeout) = (self.state.members(), self.state.election_timeout());
             let mut others: BTreeMap<MemberId, DiskHealth> =
                 self.state.broadcast(&members, PeerMethod::DiskHealth, Bytes::new(), timeout).await;
             let full = others.iter().filter(|(_, remote)| remote.full).map(|(id, _)| *id).collect();

@@ -1,6 +1,5 @@
-//! The maintenance loop. Once per second it sends watch progress notifications, triggers snapshots, completes
-//! interrupted membership changes and updates the NOSPACE alarm. On the leader lease holder it also runs
-//! auto-compaction.
+//! The maintenance loop. Once per second it sends watch progress notifications, triggers snapshots and
+//! updates the NOSPACE alarm. On the leader lease holder it also runs auto-compaction.
 
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use crate::leadership::status::Leadership;
 use crate::maintenance::auto_compaction::{AutoCompactor, Position};
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::maintenance::snapshot_trigger::{LastSnapshot, snapshot_if_due};
-use crate::membership::change::MembershipChanger;
 use crate::write::propose::Proposer;
 
 /// Pause between two iterations.
@@ -20,12 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MEASURE_EVERY: u64 = 10;
 
 /// Runs the maintenance loop until the replica stops.
-pub(crate) async fn run<E: Env>(
-    leadership: &Leadership<E>,
-    proposer: &Proposer<E>,
-    membership: &MembershipChanger<E>,
-    disks: &DiskMonitor<E>,
-) {
+pub(crate) async fn run<E: Env>(leadership: &Leadership<E>, proposer: &Proposer<E>, disks: &DiskMonitor<E>) {
     let state = &*leadership.state;
     let storage = &state.storage;
     let mut compactor = state.config.retention.clone().map(AutoCompactor::new);
@@ -39,7 +32,6 @@ pub(crate) async fn run<E: Env>(
         }
         storage.hub.progress();
         snapshot_if_due(state, &mut last_snapshot).await;
-        membership.finish_change().await;
         disks.check_free_space().await;
 
         let now = state.env.now();

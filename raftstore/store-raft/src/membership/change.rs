@@ -2,43 +2,42 @@
 //! consensus. Any member accepts a request and forwards it to the leader. The etcd counterpart is runtime
 //! reconfiguration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{AsyncRuntime, ChangeMembers};
+use openraft::{AsyncRuntime, ChangeMembers, Precondition};
 use store_api::{ChangeError, MemberId};
+use store_election::Timer;
 use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
 use store_probes::Probe;
 
 use crate::deadline::{Deadline, RETRY_DELAY};
-use crate::encoding::raft_types::{Config, Peer, RaftLogId};
+use crate::encoding::raft_types::{CommittedLeaderId, Config, Peer, RaftLogId};
 use crate::encoding::raft_values::log_index;
 use crate::encoding::rpc::{self, MembershipCall, MembershipReply};
-use crate::leadership::election_timeout::ElectionTimeouts;
 use crate::leadership::status::{Leadership, UNREACHABLE_AFTER};
 use crate::leadership::transfer;
 use crate::membership::feature_negotiation;
 use crate::membership::quorum::{self, Rejection};
 use crate::state::ReplicaState;
 
-/// Timeout of one attempt to complete an interrupted membership change.
+/// Interval between two attempts to complete the membership, and the timeout of each.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Forwards membership changes to the leader, and validates and applies them as the leader.
 pub(crate) struct MembershipChanger<E: Env> {
     state: Arc<ReplicaState<E>>,
     leadership: Arc<Leadership<E>>,
-    timeouts: Arc<ElectionTimeouts<E>>,
     /// Held for the duration of a change, so that this member makes one at a time.
     changing: tokio::sync::Mutex<()>,
 }
 
 impl<E: Env> MembershipChanger<E> {
-    pub(crate) fn new(leadership: Arc<Leadership<E>>, timeouts: Arc<ElectionTimeouts<E>>) -> Self {
+    pub(crate) fn new(leadership: Arc<Leadership<E>>) -> Self {
         let state = leadership.state.clone();
-        MembershipChanger { state, leadership, timeouts, changing: tokio::sync::Mutex::new(()) }
+        MembershipChanger { state, leadership, changing: tokio::sync::Mutex::new(()) }
     }
 
     /// Requests a membership change from the leader, retrying until `timeout`.
@@ -96,44 +95,71 @@ impl<E: Env> MembershipChanger<E> {
         task.await.unwrap_or_else(|error| MembershipReply::Unknown(error.to_string()))
     }
 
-    /// Leaves a joint configuration whose leader failed between the two steps of a change. Until then,
-    /// commits need a quorum of both voter sets.
-    pub(crate) async fn finish_change(&self) {
-        // If this member is making a change itself, that change performs the second step.
-        if let Ok(_guard) = self.changing.try_lock() {
-            self.leave_joint_config().await;
+    /// Completes the membership whenever this member leads, until the replica stops.
+    pub(crate) async fn run(&self) {
+        loop {
+            // If this member is making a change itself, that change completes it.
+            if let Ok(_guard) = self.changing.try_lock() {
+                self.complete().await;
+            }
+            // A new cluster accepts no writes until then.
+            let pause = if self.state.is_founding() { RETRY_DELAY } else { FINISH_TIMEOUT };
+            if self.state.sleep_or_stop(pause).await.is_break() {
+                return;
+            }
         }
     }
 
-    async fn leave_joint_config(&self) {
-        let membership = self.state.membership();
-        let leads = self.state.is_leader();
-        let committed =
-            membership.log_id().as_ref().is_none_or(|id| log_index(id.index) <= self.state.committed());
-        if !leads || !committed || membership.get_joint_config().len() < 2 {
-            return;
+    /// Names the incarnations that this leader has met, and leaves a joint configuration: that of a new cluster, or
+    /// one whose leader failed between the two steps of a change. Returns whether nothing was left to do.
+    async fn complete(&self) -> bool {
+        let (state, membership) = (&self.state, self.state.membership());
+        let Some(term) = self.leadership.raft_leads() else { return false };
+        let is_pending = |id: &RaftLogId| log_index(id.index) > state.committed();
+        // In a new cluster, the first entry of the term proves that every founder has been met and has the log.
+        if membership.log_id().as_ref().is_some_and(is_pending)
+            || state.storage.progress.term_start().term != term
+        {
+            return false;
         }
-        let me = self.state.config.member.id;
-        if membership.get_joint_config().last().is_some_and(|voters| !voters.contains(&me.0)) {
+        let mut named = BTreeMap::new();
+        for (id, peer) in membership.nodes().filter(|(_, peer)| peer.incarnation.is_none()) {
+            if let Some(met) = state.election.voter.lock().introduced(term, MemberId(*id)) {
+                named.insert(*id, Peer { member: peer.member.clone(), incarnation: Some(met) });
+            }
+        }
+        let voters = membership.get_joint_config();
+        if named.is_empty() && voters.len() < 2 {
+            return true;
+        }
+        if voters.last().is_some_and(|voters| !voters.contains(&state.config.member.id.0)) {
             // This member is being removed; let a remaining voter complete the change.
             if let Some(to) = transfer::best_target(&self.leadership) {
                 transfer::start(&self.leadership, to).await;
             }
-            return;
+            return false;
         }
-        let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
-        let ended = Deadline::<E>::after(self.state.config.timings.scaled(FINISH_TIMEOUT))
-            .limit(self.state.raft.change_membership(no_change, false));
-        match ended.await {
-            Some(Ok(_)) => {
+        if membership.voter_ids().any(|id| !named.contains_key(&id) && state.is_founding()) {
+            return false;
+        }
+        let was_interrupted = named.is_empty();
+        // Any change leaves the joint configuration. The names must come from the term that writes them.
+        let leader = CommittedLeaderId::new(term.0);
+        let unchanged = [
+            Precondition::CommittedLeaderId { committed_leader_id: leader },
+            Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() },
+        ];
+        let change = state.raft.change_membership_if(ChangeMembers::SetNodes(named), false, unchanged);
+        match Deadline::<E>::after(state.scaled(FINISH_TIMEOUT)).limit(change).await {
+            Some(Ok(_)) if was_interrupted => {
                 Probe::JointConfigCompleted.hit();
                 tracing::info!("completed an interrupted membership change");
             }
-            Some(Err(error)) => {
-                tracing::debug!(%error, "failed to complete an interrupted membership change")
-            }
-            None => tracing::debug!("timed out completing an interrupted membership change"),
+            Some(Ok(_)) => {}
+            Some(Err(error)) => tracing::debug!(%error, "failed to complete the membership"),
+            None => tracing::debug!("timed out completing the membership"),
         }
+        false
     }
 
     async fn change_membership_as_leader(&self, call: MembershipCall) -> MembershipReply {
@@ -144,37 +170,37 @@ impl<E: Env> MembershipChanger<E> {
         }
         let Ok(_guard) = self.changing.try_lock() else { return MembershipReply::NotLeader };
         // Allow one change at a time; openraft would reject a second one and log an error.
+        if !self.complete().await {
+            return MembershipReply::NotLeader;
+        }
         let latest = self.state.membership();
-        let is_pending = |id: &RaftLogId| log_index(id.index) > self.state.committed();
-        if latest.log_id().as_ref().is_some_and(is_pending) {
-            return MembershipReply::NotLeader;
-        }
-        if latest.get_joint_config().len() > 1 {
-            self.leave_joint_config().await;
-            return MembershipReply::NotLeader;
-        }
+        let incarnation = latest.get_node(&call.member().0).and_then(|peer| peer.incarnation);
         let is_known = latest.nodes().any(|(id, _)| *id == call.member().0);
         let voters: BTreeSet<MemberId> = latest.voter_ids().map(MemberId).collect();
         let change = match &call {
             MembershipCall::AddLearner(member) | MembershipCall::Update(member) => {
                 let mut others = latest.nodes().filter(|(id, _)| **id != member.id.0);
-                if others.any(|(_, peer)| peer.0.shares_address(member)) {
+                if others.any(|(_, peer)| peer.member.shares_address(member)) {
                     return MembershipReply::AddressTaken(member.peer_address.clone());
                 }
                 if matches!(call, MembershipCall::AddLearner(_)) {
                     if let Some(reason) = feature_negotiation::check_new_member(&self.state, member).await {
                         return MembershipReply::Failed(reason);
                     }
-                    let added = self.state.raft.add_learner(member.id.0, Peer(member.clone()), false).await;
+                    if !is_known {
+                        self.state.election.voter.lock().forget(member.id);
+                    }
+                    let learner = Peer { member: member.clone(), incarnation: None };
+                    let added = self.state.raft.add_learner(member.id.0, learner, false).await;
                     return to_reply::<E>(added.map(drop), false);
                 }
                 if !is_known {
                     return MembershipReply::MemberNotFound;
                 }
-                if latest.nodes().any(|(_, recorded)| recorded.0 == *member) {
+                if latest.nodes().any(|(_, recorded)| recorded.member == *member) {
                     return MembershipReply::Done;
                 }
-                ChangeMembers::SetNodes([(member.id.0, Peer(member.clone()))].into())
+                ChangeMembers::SetNodes([(member.id.0, Peer { member: member.clone(), incarnation })].into())
             }
             MembershipCall::Promote(_) | MembershipCall::Remove(_) if !is_known => {
                 return MembershipReply::MemberNotFound;
@@ -183,13 +209,8 @@ impl<E: Env> MembershipChanger<E> {
                 if voters.contains(id) {
                     return MembershipReply::NotLearner;
                 }
-                if !self.is_caught_up(*id) {
+                if incarnation.is_none() || !self.is_caught_up(*id) {
                     return MembershipReply::NotReady;
-                }
-                match self.timeouts.runs_current_profile(*id).await {
-                    Some(true) => {}
-                    Some(false) => return MembershipReply::NotReady,
-                    None => return MembershipReply::NotLeader,
                 }
                 let after = voters.iter().chain([id]).copied().collect();
                 if let Some(rejected) = self.check_quorum(&voters, &after).await {
@@ -214,7 +235,9 @@ impl<E: Env> MembershipChanger<E> {
             MembershipCall::Remove(id) => ChangeMembers::RemoveNodes([id.0].into()),
         };
         let retain = !matches!(call, MembershipCall::Remove(_));
-        let changed = self.state.raft.change_membership(change, retain).await;
+        // Another leader may have named an incarnation since `latest` was read.
+        let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id: *latest.log_id() }];
+        let changed = self.state.raft.change_membership_if(change, retain, unchanged).await;
         to_reply::<E>(changed.map(drop), self.state.membership().log_id() != latest.log_id())
     }
 
@@ -227,17 +250,16 @@ impl<E: Env> MembershipChanger<E> {
         voters: &BTreeSet<MemberId>,
         after: &BTreeSet<MemberId>,
     ) -> Option<MembershipReply> {
-        let timings = &self.state.config.timings;
         let started = self.state.env.now();
-        let deadline = Deadline::<E>::after(timings.election_max * UNREACHABLE_AFTER);
+        let deadline = Deadline::<E>::after(self.state.election_timeout() * UNREACHABLE_AFTER);
         loop {
-            let live = self.leadership.tracker.lock().acked_since(started);
+            let live = self.state.election.timer.lock().followers_since(started);
             let rejection =
                 quorum::check_change(voters, after, &live, |id| self.state.member_name(id)).err()?;
             if !self.state.is_leader() {
                 return Some(MembershipReply::NotLeader);
             }
-            if deadline.limit(E::Runtime::sleep(timings.heartbeat / 2)).await.is_none() {
+            if deadline.limit(E::Runtime::sleep(Timer::TICK / 2)).await.is_none() {
                 return Some(match rejection {
                     Rejection::NoVoterLeft => MembershipReply::NoVoterLeft,
                     Rejection::QuorumLost(reason) => MembershipReply::QuorumLost(reason),
@@ -268,7 +290,9 @@ fn to_reply<E: Env>(
         Err(error @ (RaftError::Fatal(_) | RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
             MembershipReply::Unknown(error.to_string())
         }
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => MembershipReply::NotLeader,
+        Err(RaftError::APIError(
+            ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_),
+        )) => MembershipReply::NotLeader,
         // Both are transient: an earlier change, or the first entry of the term, is not yet committed.
         Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 use openraft::{AsyncRuntime, ReadPolicy};
 use store_api::{Consistency, LogIndex, ReadError, Revision};
 use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
@@ -145,8 +146,8 @@ impl<E: Env> ReadBarrier<E> {
         let reply = if leader.is_self {
             self.read_index_as_leader().await
         } else {
-            // openraft allows a round to take as long as its own leader lease.
-            let timeout = self.state.config.timings.election_max + self.state.config.timings.heartbeat;
+            // The leader's round may take one election timeout, and the call a third of one.
+            let timeout = self.state.election_timeout() * 3 / 2;
             let nothing = bytes::Bytes::new();
             let call = self.state.env.net().call(&leader.member, PeerMethod::ReadIndex, nothing, timeout);
             let reply = call.await.and_then(|bytes| rpc::decode_reply(&bytes));
@@ -164,7 +165,9 @@ impl<E: Env> ReadBarrier<E> {
         if Mutant::ReadIndexWithoutQuorum.is_active() && self.state.is_leader() {
             return ReadIndexReply::At(self.state.committed());
         }
-        match self.state.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+        let round =
+            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.state.election_timeout());
+        match self.state.raft.get_read_log_id(round).await {
             Ok((read, _)) => ReadIndexReply::At(log_index(read.index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => ReadIndexReply::NotLeader,
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {

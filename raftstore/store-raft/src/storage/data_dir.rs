@@ -2,13 +2,14 @@
 //!
 //! | path | contents |
 //! |---|---|
-//! | `identity` | cluster ID, member ID and election timeout profile |
+//! | `identity` | cluster ID, member ID and incarnation |
 //! | `log/` | the write-ahead log (WAL) |
 //! | `log.extent` | how far the WAL has reached, to detect the loss of its end |
 //! | `snapshots/` | snapshot files |
 //! | `promise` | the longest election timeout that the member has promised a leader to honor |
-//! | `quarantine` | present if the member diverged and must not start again |
+//! | `quarantine` | present if the member diverged or lost its data, and must not start again |
 //! | `contradicted` | present if the cluster lost entries that this member has committed |
+//! | `removed` | present if the member was removed from the cluster |
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,33 +18,38 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use store_api::MemberId;
+use store_election::{Incarnation, TimeoutOverride};
 use store_env::{Disk, DiskFile, Env, OpenMode};
+use store_log::Log;
 
-use crate::config::{ElectionProfile, ReplicaConfig, TimeoutOverride};
+use crate::config::ReplicaConfig;
 use crate::encoding::codec::{self, CodecError};
+use crate::encoding::raft_values::LEGACY_INCARNATION;
 use crate::error::StartError;
 
 /// The WAL directory.
 pub(crate) const LOG_DIR: &str = "log";
 /// The file that records which member owns the directory.
 const IDENTITY: &str = "identity";
-const IDENTITY_FORMAT: u8 = 1;
-/// Identity followed by an election timeout profile.
-const PROFILE_FORMAT: u8 = 2;
+const IDENTITY_FORMAT: u8 = 3;
+/// The formats of release 0.2.0. The second has an election timeout and its version too.
+const LEGACY_FORMAT: u8 = 1;
+const LEGACY_PROFILE_FORMAT: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     cluster_id: String,
     member: MemberId,
+    incarnation: Incarnation,
 }
 
 /// Returns the cluster ID and member ID that own a data directory, or `None` if it is unclaimed.
 pub async fn owner<D: Disk>(disk: &D) -> Result<Option<(String, MemberId)>, StartError> {
     let found = read(disk).await?;
-    Ok(found.map(|(identity, _)| (identity.cluster_id, identity.member)))
+    Ok(found.map(|identity| (identity.cluster_id, identity.member)))
 }
 
-async fn read<D: Disk>(disk: &D) -> Result<Option<(Identity, Option<ElectionProfile>)>, StartError> {
+async fn read<D: Disk>(disk: &D) -> Result<Option<Identity>, StartError> {
     let failed = |what| move |source| StartError::Io { what, source };
     let file = match disk.open(Path::new(IDENTITY), OpenMode::Read).await {
         Ok(file) => file,
@@ -60,36 +66,28 @@ async fn read<D: Disk>(disk: &D) -> Result<Option<(Identity, Option<ElectionProf
     decode(body).map(Some).map_err(|_| damaged())
 }
 
-fn encode(identity: &Identity, profile: Option<ElectionProfile>) -> Bytes {
-    match profile {
-        None => codec::encode(IDENTITY_FORMAT, identity),
-        Some(profile) => codec::encode(PROFILE_FORMAT, &(identity, profile)),
-    }
+fn decode(body: &[u8]) -> Result<Identity, CodecError> {
+    let (cluster_id, member) = match body.first() {
+        Some(&LEGACY_FORMAT) => codec::decode(LEGACY_FORMAT, body)?,
+        Some(&LEGACY_PROFILE_FORMAT) => codec::decode::<(_, (u64, u32))>(LEGACY_PROFILE_FORMAT, body)?.0,
+        _ => return codec::decode(IDENTITY_FORMAT, body),
+    };
+    Ok(Identity { cluster_id, member, incarnation: LEGACY_INCARNATION })
 }
 
-fn decode(body: &[u8]) -> Result<(Identity, Option<ElectionProfile>), CodecError> {
-    if body.first() == Some(&PROFILE_FORMAT) {
-        let (identity, profile): (Identity, ElectionProfile) = codec::decode(PROFILE_FORMAT, body)?;
-        return Ok((identity, Some(profile)));
-    }
-    Ok((codec::decode(IDENTITY_FORMAT, body)?, None))
-}
-
-/// Verifies that the directory belongs to the configured member, or claims it if it is empty. Returns the
-/// stored election timeout profile, if any.
+/// Verifies that the directory belongs to the configured member, or claims it if it is empty, and returns its
+/// incarnation. Must precede the opening of the WAL, because every new WAL is a new incarnation.
 pub(crate) async fn check_identity<E: Env>(
     env: &E,
     config: &ReplicaConfig,
-) -> Result<Option<ElectionProfile>, StartError> {
-    let failed = |what| move |source| StartError::Io { what, source };
-    let disk = env.disk();
-    let Some((identity, profile)) = read(disk).await? else {
+) -> Result<Incarnation, StartError> {
+    let has_log = Log::exists(env, Path::new(LOG_DIR)).await?;
+    let Some(identity) = read(env.disk()).await? else {
         // The identity file is always written before the log.
-        if disk.list(Path::new(LOG_DIR)).await.is_ok_and(|names| !names.is_empty()) {
+        if has_log {
             return Err(StartError::Damaged(format!("found a log but no {IDENTITY:?} file")));
         }
-        let claimed = claim(env, &config.cluster_id, config.member.id);
-        return claimed.await.map(|()| None).map_err(failed("failed to write the identity file"));
+        return reincarnate(env, config).await;
     };
     if identity.cluster_id != config.cluster_id || identity.member != config.member.id {
         return Err(StartError::IdentityMismatch {
@@ -99,29 +97,33 @@ pub(crate) async fn check_identity<E: Env>(
             member: config.member.id,
         });
     }
+    // A directory that release 0.2.0 restored has a snapshot that names its incarnation, and no log yet.
+    if !has_log && identity.incarnation != LEGACY_INCARNATION {
+        return reincarnate(env, config).await;
+    }
     // The process that claimed the directory may have been killed before it synced the directory entry.
-    disk.sync_dir(Path::new("")).await.map(|()| profile).map_err(failed("failed to sync the directory"))
+    let synced = env.disk().sync_dir(Path::new("")).await;
+    synced.map_err(|source| StartError::Io { what: "failed to sync the directory", source })?;
+    Ok(identity.incarnation)
+}
+
+/// Gives the directory a new incarnation, and returns it.
+pub(crate) async fn reincarnate<E: Env>(env: &E, config: &ReplicaConfig) -> Result<Incarnation, StartError> {
+    let written = write(env, &config.cluster_id, config.member.id).await;
+    written.map_err(|source| StartError::Io { what: "failed to write the identity file", source })
 }
 
 /// Claims the data directory for a member by writing its identity file.
 pub async fn claim<E: Env>(env: &E, cluster_id: &str, member: MemberId) -> io::Result<()> {
-    write(env, &Identity { cluster_id: cluster_id.to_owned(), member }, None).await
+    write(env, cluster_id, member).await.map(drop)
 }
 
-/// Persists the election timeout profile that the member uses from its next start.
-pub(crate) async fn save_profile<E: Env>(
-    env: &E,
-    config: &ReplicaConfig,
-    profile: ElectionProfile,
-) -> io::Result<()> {
-    let identity = Identity { cluster_id: config.cluster_id.clone(), member: config.member.id };
-    write(env, &identity, Some(profile)).await
-}
-
-async fn write<E: Env>(env: &E, identity: &Identity, profile: Option<ElectionProfile>) -> io::Result<()> {
-    let body = encode(identity, profile);
-    let bytes = [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat();
-    replace(env, IDENTITY, bytes).await
+async fn write<E: Env>(env: &E, cluster_id: &str, member: MemberId) -> io::Result<Incarnation> {
+    let incarnation = Incarnation(env.random().max(LEGACY_INCARNATION.0 + 1));
+    let body =
+        codec::encode(IDENTITY_FORMAT, &Identity { cluster_id: cluster_id.to_owned(), member, incarnation });
+    replace(env, IDENTITY, [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat()).await?;
+    Ok(incarnation)
 }
 
 /// Replaces the file `name` atomically and durably.
@@ -135,19 +137,19 @@ async fn replace<E: Env>(env: &E, name: &str, bytes: Vec<u8>) -> io::Result<()> 
     disk.sync_dir(Path::new("")).await
 }
 
-/// The file of [`crate::leadership::timeout_override`]. It contains a number of milliseconds.
+/// The file that holds [`store_election::Voter::recorded_timeout`], in milliseconds.
 const PROMISE: &str = "promise";
 
 /// Records the election timeout that the member must honor after a restart.
 pub(crate) async fn save_promise<E: Env>(env: &E, timeout: Duration) -> io::Result<()> {
-    replace(env, PROMISE, timeout.as_millis().to_string().into_bytes()).await
+    replace(env, PROMISE, timeout.as_micros().div_ceil(1000).to_string().into_bytes()).await
 }
 
 /// Returns the value of [`save_promise`]: zero if there is none, and the longest possible one if it is damaged.
 pub(crate) async fn read_promise<E: Env>(env: &E) -> Result<Duration, StartError> {
     let Some(text) = read_marker(env, PROMISE).await? else { return Ok(Duration::ZERO) };
-    let valid = TimeoutOverride::MILLIS_RANGE;
-    let millis = text.parse().ok().filter(|millis| valid.contains(millis)).unwrap_or(*valid.end());
+    let longest = *TimeoutOverride::MILLIS_RANGE.end();
+    let millis = text.parse().ok().filter(|millis| *millis > 0).unwrap_or(longest).min(longest);
     Ok(Duration::from_millis(millis.into()))
 }
 
@@ -187,9 +189,23 @@ pub(crate) async fn mark_contradicted<E: Env>(env: &E, explanation: &str) -> io:
     replace(env, CONTRADICTED, explanation.into()).await
 }
 
-/// Fails if the directory has the [`CONTRADICTED`] marker.
-pub(crate) async fn check_contradicted<E: Env>(env: &E) -> Result<(), StartError> {
-    read_marker(env, CONTRADICTED).await?.map_or(Ok(()), |text| Err(StartError::Contradicted(text)))
+/// The marker of a member that was removed from the cluster. It contains the explanation.
+const REMOVED: &str = "removed";
+
+/// Writes the marker that prevents a removed member from starting.
+pub(crate) async fn mark_removed<E: Env>(env: &E, explanation: &str) -> io::Result<()> {
+    replace(env, REMOVED, explanation.into()).await
+}
+
+/// Fails if the directory has a marker that prevents a start.
+pub(crate) async fn check_markers<E: Env>(env: &E) -> Result<(), StartError> {
+    if let Some(explanation) = read_marker(env, CONTRADICTED).await? {
+        return Err(StartError::Contradicted(explanation));
+    }
+    if let Some(explanation) = read_marker(env, REMOVED).await? {
+        return Err(StartError::Removed(explanation));
+    }
+    check_quarantine(env).await
 }
 
 async fn read_marker<E: Env>(env: &E, name: &str) -> Result<Option<String>, StartError> {
@@ -209,12 +225,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identity_round_trips_and_first_format_is_stable() {
-        let identity = Identity { cluster_id: "c".into(), member: MemberId(7) };
-        let written: &[u8] = &[1, 1, b'c', 7];
-        assert_eq!(encode(&identity, None), written);
-        for profile in [None, Some(ElectionProfile { version: 3, election_millis: 500 })] {
-            assert_eq!(decode(&encode(&identity, profile)), Ok((identity.clone(), profile)));
+    fn identities_of_release_0_2_0_stay_readable() {
+        let identity =
+            Identity { cluster_id: "c".into(), member: MemberId(7), incarnation: LEGACY_INCARNATION };
+        for written in [&[1, 1, b'c', 7][..], &[2, 1, b'c', 7, 3, 251, 244, 1]] {
+            assert_eq!(decode(written).as_ref(), Ok(&identity));
         }
     }
 }

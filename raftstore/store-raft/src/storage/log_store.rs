@@ -8,15 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::Stream;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogReader};
+use openraft::{AsyncRuntime, OptionalSend, RaftLogReader};
 use store_api::LogIndex;
 use store_env::Env;
-use store_log::{Log, LogEntry, ReadError};
+use store_log::{Log, LogEntry, LogPosition, ReadError, WriteError};
+use store_probes::Mutant;
 
+use crate::election::Election;
 use crate::encoding::envelope::{payload_from_bytes, payload_to_bytes};
-use crate::encoding::raft_types::{Config, Entry, RaftLogId, RaftVote};
+use crate::encoding::raft_types::{Config, Entry, Membership, Payload, RaftLogId, RaftVote};
 use crate::encoding::raft_values::{
-    log_id_from_stored, log_index, stored_position, stored_vote, vote_from_stored,
+    PositionWire, VoteWire, log_id_from_stored, log_index, stored_position, stored_vote, vote_from_stored,
 };
 
 /// Maximum payload bytes per read, for replication and apply.
@@ -27,11 +29,36 @@ pub(crate) struct LogStore<E: Env> {
     log: Log<E>,
     /// Bytes appended since the last snapshot, used to trigger the next one.
     growth: Arc<AtomicU64>,
+    /// Set in a running member.
+    election: Option<(E, Arc<Election>)>,
 }
 
 impl<E: Env> LogStore<E> {
     pub(crate) fn new(log: Log<E>, growth: Arc<AtomicU64>) -> LogStore<E> {
-        LogStore { log, growth }
+        LogStore { log, growth, election: None }
+    }
+
+    /// Makes every vote pass through `election`.
+    pub(crate) fn with_election(self, env: E, election: Arc<Election>) -> LogStore<E> {
+        LogStore { election: Some((env, election)), ..self }
+    }
+
+    /// Writes a vote once this member's promises have run out. openraft neither sends nor counts a vote before it
+    /// is saved, its own included, so this is the one place that keeps those promises.
+    async fn cast(&self, env: &E, election: &Election, vote: &RaftVote) -> Result<(), WriteError> {
+        let ballot = VoteWire::of(vote).ballot();
+        let is_saved = election.voter.lock().ballot() == ballot;
+        let not_before = election.voter.lock().begin_vote(ballot, vote.committed);
+        if is_saved && vote.committed {
+            return self.log.commit_vote().await;
+        }
+        while env.now() < not_before && !Mutant::PromiseIgnored.is_active() {
+            E::Runtime::sleep(not_before.since(env.now())).await;
+        }
+        self.log.save_vote(stored_vote(vote)).await?;
+        election.timer.lock().record_vote(env.now(), self.log.sync_latency(), env.random());
+        election.voter.lock().finish_vote();
+        Ok(())
     }
 
     /// Returns the entries of `first..end` that exist, up to the size limit of one read.
@@ -68,7 +95,7 @@ impl<E: Env> LogStore<E> {
 
 impl<E: Env> Clone for LogStore<E> {
     fn clone(&self) -> LogStore<E> {
-        LogStore { log: self.log.clone(), growth: self.growth.clone() }
+        LogStore { log: self.log.clone(), growth: self.growth.clone(), election: self.election.clone() }
     }
 }
 
@@ -145,7 +172,10 @@ impl<E: Env> RaftLogStorage<Config<E>> for LogStore<E> {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
-        Ok(self.log.save_vote(stored_vote(vote)).await?)
+        match &self.election {
+            Some((env, election)) => Ok(self.cast(env, election, vote).await?),
+            None => Ok(self.log.save_vote(stored_vote(vote)).await?),
+        }
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> io::Result<()> {
@@ -189,7 +219,17 @@ impl<E: Env> RaftLogStorage<Config<E>> for LogStore<E> {
     }
 }
 
-/// Returns the openraft log ID of the last entry.
-pub(crate) fn last_log_id<E: Env>(log: &Log<E>) -> Option<RaftLogId> {
-    log.state().last.map(log_id_from_stored)
+/// Durably writes `membership` as the first entry of an empty log. openraft's own initialization accepts only a
+/// single set of voters.
+pub(crate) async fn initialize<E: Env>(log: &Log<E>, membership: Membership) -> Result<(), WriteError> {
+    let position = LogPosition { index: LogIndex(1), ..LogPosition::default() };
+    let entry = LogEntry { position, payload: payload_to_bytes(&Payload::Membership(membership)) };
+    // The flush reports a failure.
+    log.append(vec![entry], drop).await?;
+    log.flush().await
+}
+
+/// Returns the position of the last entry.
+pub(crate) fn last_position<E: Env>(log: &Log<E>) -> Option<PositionWire> {
+    log.state().last.map(|last| PositionWire { term: last.term, index: last.index })
 }

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use store_api::{LogIndex, Revision, Term};
 use tokio::sync::oneshot;
 
+use crate::encoding::raft_types::StoredMembership;
 use crate::storage::lease_deadlines::LeaseDeadlines;
 use crate::storage::proposal_dedup::Seen;
 
@@ -43,6 +44,8 @@ pub(crate) struct Progress {
     /// Store lease deadlines. Apply clears the deadline on every grant and revocation, because a lease ID can
     /// be reused immediately.
     pub(crate) deadlines: Mutex<LeaseDeadlines>,
+    /// The latest applied membership.
+    pub(crate) membership: Mutex<StoredMembership>,
 }
 
 #[derive(Debug, Default)]

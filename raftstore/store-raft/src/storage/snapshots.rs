@@ -20,7 +20,7 @@ use store_probes::Probe;
 
 use crate::encoding::codec;
 use crate::encoding::raft_types::{RaftLogId, SnapshotMeta, StoredMembership};
-use crate::encoding::raft_values::{PositionWire, StoredMembershipWire};
+use crate::encoding::raft_values::{Incarnations, PositionWire, StoredMembershipWire, incarnations};
 use crate::storage::progress::TermStart;
 use crate::storage::proposal_dedup::{DedupWindow, WindowWire};
 
@@ -32,9 +32,11 @@ const KEPT: usize = 2;
 const IO_BYTES: usize = 1 << 20;
 /// Maximum pause after one write. It keeps a snapshot on a busy member from falling far behind the log.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-const EXTRA_FORMAT: u8 = 1;
-/// The same layout, for a state that has applied a batched entry.
-const BATCHED_EXTRA_FORMAT: u8 = 2;
+/// The format of [`ExtraWire`], followed by whether a batched entry was applied and by the incarnations.
+const EXTRA_FORMAT: u8 = 3;
+/// The formats of release 0.2.0, before and after a batched entry was applied.
+const LEGACY_FORMAT: u8 = 1;
+const LEGACY_BATCHED_FORMAT: u8 = 2;
 
 /// The replicated state that is not part of `store-mvcc`.
 #[derive(Clone, Debug, Default)]
@@ -58,16 +60,23 @@ impl ExtraState {
             window: self.window.to_wire(),
             term_start: self.term_start,
         };
-        let batched = self.window.is_batched();
-        codec::encode(if batched { BATCHED_EXTRA_FORMAT } else { EXTRA_FORMAT }, &wire)
+        codec::encode(
+            EXTRA_FORMAT,
+            &(wire, self.window.is_batched(), incarnations(self.membership.membership())),
+        )
     }
 
     fn from_bytes(bytes: &[u8]) -> io::Result<ExtraState> {
-        let batched = bytes.first() == Some(&BATCHED_EXTRA_FORMAT);
-        let format = if batched { BATCHED_EXTRA_FORMAT } else { EXTRA_FORMAT };
-        let wire: ExtraWire = codec::decode(format, bytes).map_err(io::Error::other)?;
+        let decoded = match bytes.first() {
+            Some(&format @ (LEGACY_FORMAT | LEGACY_BATCHED_FORMAT)) => {
+                codec::decode(format, bytes).map(|wire| (wire, format == LEGACY_BATCHED_FORMAT, None))
+            }
+            _ => codec::decode(EXTRA_FORMAT, bytes)
+                .map(|(wire, batched, named): (_, _, Incarnations)| (wire, batched, Some(named))),
+        };
+        let (wire, batched, incarnations): (ExtraWire, _, _) = decoded.map_err(io::Error::other)?;
         Ok(ExtraState {
-            membership: wire.membership.into_stored().map_err(io::Error::other)?,
+            membership: wire.membership.into_stored(incarnations).map_err(io::Error::other)?,
             window: DedupWindow::from_wire(wire.window, batched),
             term_start: wire.term_start,
         })

@@ -269,6 +269,11 @@ impl<E: Env> StateMachine<E> {
             let mvcc = self.mvcc();
             (mvcc.applied().0, mvcc.revision())
         };
+        let mut published = self.context.progress.membership.lock();
+        if published.log_id() != self.extra.membership.log_id() {
+            published.clone_from(&self.extra.membership);
+        }
+        drop(published);
         self.context.progress.advance(applied, revision, self.extra.term_start, proposals);
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use store_api::{Command, StoreLeaseId, Term, WriteError};
+use store_election::Timer;
 use store_env::{BootInstant, Env};
 use store_probes::{Mutant, Probe};
 
@@ -37,7 +38,7 @@ pub(crate) async fn run<E: Env>(leadership: &Leadership<E>, proposer: &Proposer<
                 if has_backlog && revoked { Duration::ZERO } else { CHECK_INTERVAL }
             }
             // Check again as soon as the leader lease may be back, or recurring lapses could hide every check.
-            None if state.is_leader() => state.config.timings.heartbeat.min(CHECK_INTERVAL),
+            None if state.is_leader() => Timer::TICK,
             None => CHECK_INTERVAL,
         };
     }
@@ -66,7 +67,9 @@ async fn revoke<E: Env>(
     // Applying them clears the deadline, which keeps the new lease from being revoked.
     let progress = &state.storage.progress;
     let applied = progress.wait_for_index(state.replication().last_log);
-    let Some(Ok(())) = Deadline::<E>::after(CHECK_INTERVAL).limit(applied).await else { return false };
+    let Some(Ok(())) = Deadline::<E>::after(state.scaled(CHECK_INTERVAL)).limit(applied).await else {
+        return false;
+    };
     let revocations = expired.into_iter().map(|id| async move {
         if progress.deadlines.lock().left(term, id, now) != Some(Duration::ZERO) {
             return true;

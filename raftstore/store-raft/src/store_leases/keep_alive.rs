@@ -2,7 +2,6 @@
 //! lease holder; other members forward them.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
@@ -59,7 +58,7 @@ impl<E: Env> LeaseKeeper<E> {
             if let Some(reason) = self.state.stop_reason() {
                 return Err(WriteError::Stopped(reason));
             }
-            if self.leadership.leaderless.load(Ordering::Relaxed) {
+            if self.leadership.is_leaderless() {
                 // Fail fast so that the client can try another member before the lease expires.
                 return Err(WriteError::NoLeader { leader: None });
             }
@@ -95,7 +94,7 @@ impl<E: Env> LeaseKeeper<E> {
                 let ReadIndexReply::At(index) = self.reads.read_index_as_leader().await else {
                     return Lookup::NotLeader;
                 };
-                let deadline = Deadline::<E>::after(self.state.config.timings.election_max);
+                let deadline = Deadline::<E>::after(self.state.election_timeout());
                 let Some(Ok(())) = deadline.limit(self.state.storage.progress.wait_for_index(index)).await
                 else {
                     return Lookup::NotLeader;

@@ -147,7 +147,7 @@ impl Cluster {
         for member in self.members.clone() {
             self.run(member.id.0).await;
         }
-        self.holder().await;
+        self.founded().await;
         self
     }
 
@@ -160,9 +160,7 @@ impl Cluster {
             snapshots: self.snapshots.clone(),
             // Longer than the defaults, because parallel tests can stall the machine.
             timings: Timings {
-                heartbeat: Duration::from_millis(100),
-                election_min: Duration::from_millis(200),
-                election_max: Duration::from_millis(1000),
+                election_timeout: Duration::from_millis(1000),
                 transfer_timeout: Duration::from_millis(500),
                 ..Timings::default()
             },
@@ -240,6 +238,13 @@ impl Cluster {
     /// Waits until a member holds the leader lease and returns its ID.
     pub(crate) async fn holder(&self) -> u64 {
         self.eventually("a member holds the leader lease", |cluster| cluster.holder_now()).await
+    }
+
+    /// Waits until all running members know the voters' incarnations, and one holds the leader lease.
+    pub(crate) async fn founded(&self) -> u64 {
+        let is_founded = |cluster: &Cluster| cluster.running.values().all(Replica::is_named).then_some(());
+        self.eventually("the cluster is founded", is_founded).await;
+        self.holder().await
     }
 
     /// Returns the member that claims the leader lease, and asserts that there are not two.

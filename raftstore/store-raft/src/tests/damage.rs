@@ -4,14 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use store_api::{KeyRange, LogIndex, MemberId, Range, Term};
-use store_env::{PeerMethod, PeerNet};
+use store_api::{KeyRange, MemberId, Range};
 
-use super::cluster::{Cluster, LocalNet, WAIT, get, member, put, retry_change};
+use super::cluster::{Cluster, WAIT, get, put, retry_change};
 use crate::backup;
 use crate::config::SnapshotConfig;
-use crate::encoding::raft_values::{PositionWire, VoteWire};
-use crate::encoding::rpc::{self, VoteCall};
 use crate::error::StartError;
 use crate::replica::Replica;
 
@@ -34,22 +31,29 @@ async fn stop(cluster: &mut Cluster, id: u64) -> PathBuf {
     cluster.data_dir(id)
 }
 
-/// Erases the log of a stopped member from the entry that contains `marker` on, like a torn write.
+/// Erases the log of a stopped member from the sector in which `marker` ends, like a torn write.
 fn tear_log_at(data_dir: &Path, marker: &[u8]) {
     let segment = data_dir.join("log/0000000000000001.seg");
     let mut bytes = fs::read(&segment).expect("the segment exists");
     let at =
         bytes.windows(marker.len()).position(|window| window == marker).expect("the entry is in the log");
-    bytes[at..].fill(0);
+    bytes[(at + marker.len()) / 512 * 512..].fill(0);
     fs::write(&segment, bytes).expect("write");
 }
 
-/// Asks a member for a pre-vote on behalf of the best possible candidate, and returns why it rejects the call.
-async fn refusal(net: &LocalNet, id: u64) -> Option<String> {
-    let vote = VoteWire { term: Term(1000), member: MemberId(9), committed: false };
-    let last = Some(PositionWire { term: Term(999), index: LogIndex(1 << 30) });
-    let call = rpc::encode(&VoteCall { vote, last, transfer: false });
-    net.call(&member(id), PeerMethod::PreVote, call, WAIT).await.err().map(|error| error.to_string())
+/// Waits until a member explains why it has no leader.
+async fn no_leader(cluster: &Cluster, id: u64, expected: &str) {
+    let explains = |cluster: &Cluster| {
+        assert_eq!(cluster.holder_now(), None);
+        cluster.handle(id).status().no_leader.filter(|explanation| explanation.contains(expected))
+    };
+    cluster.eventually(expected, explains).await;
+}
+
+/// Waits until a member stops, and checks its reason.
+async fn check_stops(cluster: &Cluster, id: u64, expected: &str) {
+    let reason = tokio::time::timeout(WAIT, cluster.replica(id).stopped()).await.expect("the member stops");
+    assert!(reason.contains(expected), "{reason}");
 }
 
 /// Returns a cluster whose members are all stopped. Members 1 and 2 have acknowledged the key `late` while
@@ -75,21 +79,17 @@ async fn member_without_its_log_does_not_vote() {
     let started = Replica::start(cluster.env(2).await, cluster.config(2)).await;
     assert!(started.is_err_and(|error| error.is_damage()));
 
-    let net = cluster.net(9);
     cluster.run(3).await;
     for bootstrap in [false, true] {
         fs::remove_dir_all(stop(&mut cluster, 2).await).expect("the directory exists");
         cluster.run_with(crate::ReplicaConfig { bootstrap, ..cluster.config(2) }).await;
-        // Long enough for several rounds of the bootstrap, none of which may lift the restriction.
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        let refusal = refusal(&net, 2).await.expect("an empty member does not vote");
-        assert!(refusal.contains("cannot vote"), "{refusal}");
+        no_leader(&cluster, 3, "master-2: it has lost its data").await;
     }
 
     cluster.run(1).await;
     cluster.holder().await;
-    cluster.converge().await;
-    assert_eq!(get(&cluster.handle(2), "late").await.as_deref(), Some("1"));
+    assert_eq!(get(&cluster.handle(3), "late").await.as_deref(), Some("1"));
+    check_stops(&cluster, 2, "lost its data").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,21 +113,34 @@ async fn wiped_member_does_not_give_a_deposed_leader_a_quorum() {
 
     cluster.cut(leader, false);
     cluster.holder().await;
-    cluster.converge().await;
-    assert_eq!(get(&cluster.handle(wiped), "key").await.as_deref(), Some("kept"));
+    assert_eq!(get(&cluster.handle(deposed), "key").await.as_deref(), Some("kept"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wiped_member_stops_once_it_learns_that_it_has_run() {
+async fn member_that_keeps_only_its_identity_is_another_incarnation() {
     let mut cluster = Cluster::start(3).await;
-    let operations = cluster.replica(2).operations();
-    retry_change(async || operations.update(member(2), WAIT).await).await;
-    drop(operations);
-    cluster.converge().await;
-    fs::remove_dir_all(stop(&mut cluster, 2).await).expect("the directory exists");
+    let dir = stop(&mut cluster, 2).await;
+    fs::remove_dir_all(dir.join("log")).expect("the log exists");
+    fs::remove_file(dir.join("log.extent")).expect("the extent exists");
     cluster.run(2).await;
-    let reason = tokio::time::timeout(WAIT, cluster.replica(2).stopped()).await.expect("the member stops");
-    assert!(reason.contains("lost its data"), "{reason}");
+    check_stops(&cluster, 2, "lost its data").await;
+    stop(&mut cluster, 2).await;
+    let started = Replica::start(cluster.env(2).await, cluster.config(2)).await;
+    assert!(started.is_err_and(|error| error.is_damage()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_member_stops_even_if_it_missed_its_removal() {
+    let mut cluster = Cluster::start(3).await;
+    put(&cluster.handle(3), "key", "1").await.expect("write");
+    stop(&mut cluster, 3).await;
+    let operations = cluster.replica(1).operations();
+    retry_change(async || operations.remove(MemberId(3), WAIT).await).await;
+    cluster.run(3).await;
+    check_stops(&cluster, 3, "permanently removed").await;
+    stop(&mut cluster, 3).await;
+    let started = Replica::start(cluster.env(3).await, cluster.config(3)).await;
+    assert!(started.is_err_and(|error| matches!(error, StartError::Removed(_)) && !error.is_damage()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,49 +148,30 @@ async fn bootstrap_waits_for_every_initial_member() {
     let mut cluster = Cluster::empty(3, SnapshotConfig::default());
     cluster.run(1).await;
     cluster.run(2).await;
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(refusal(&cluster.net(9), 1).await.is_some());
-    stop(&mut cluster, 2).await;
+    no_leader(&cluster, 1, "needs all 3 initial members; master-3: peer is unreachable").await;
+    // A founder that loses its data before the first election has lost nothing.
+    fs::remove_dir_all(stop(&mut cluster, 2).await).expect("the directory exists");
     cluster.run(2).await;
     cluster.run(3).await;
-    // From the first leader on, any two members are a quorum.
-    let holder = cluster.holder().await;
+    let holder = cluster.founded().await;
     cluster.kill(holder).await;
     cluster.holder().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_with_a_torn_tail_catches_up_and_votes_again() {
+async fn member_with_a_torn_tail_votes_while_another_is_lost() {
     let mut cluster = Cluster::start(3).await;
-    let victim = cluster.follower().await;
-    put(&cluster.handle(victim), "torn-key", "1").await.expect("write");
+    let value = "x".repeat(1024) + "torn";
+    put(&cluster.handle(3), "key", &value).await.expect("write");
     cluster.converge().await;
-    tear_log_at(&stop(&mut cluster, victim).await, b"torn-key");
-
-    cluster.run(victim).await;
-    assert_eq!(get(&cluster.handle(victim), "torn-key").await.as_deref(), Some("1"));
-    let votes = |cluster: &Cluster| !cluster.replica(victim).components.votes.must_catch_up();
-    cluster.eventually("the member votes again", |cluster| votes(cluster).then_some(())).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_that_must_catch_up_does_not_wait_for_a_removed_voter() {
-    let mut cluster = Cluster::start(3).await;
-    put(&cluster.handle(3), "torn-key", "1").await.expect("write");
-    cluster.converge().await;
-    stop(&mut cluster, 1).await;
-    let operations = cluster.replica(2).operations();
-    retry_change(async || operations.remove(MemberId(1), WAIT).await).await;
-    drop(operations);
-    cluster.converge().await;
-    stop(&mut cluster, 2).await;
-    // Member 3 forgets the removal, and member 2 cannot be elected without its vote.
-    tear_log_at(&stop(&mut cluster, 3).await, b"torn-key");
+    for id in [1, 2] {
+        stop(&mut cluster, id).await;
+    }
+    tear_log_at(&stop(&mut cluster, 3).await, b"xtorn");
 
     cluster.run(2).await;
     cluster.run(3).await;
-    cluster.holder().await;
-    assert_eq!(get(&cluster.handle(3), "torn-key").await.as_deref(), Some("1"));
+    assert_eq!(get(&cluster.handle(3), "key").await, Some(value));
 }
 
 /// Starts member 2 from an older copy, so that it and member 3 continue without the key `late`, and checks that

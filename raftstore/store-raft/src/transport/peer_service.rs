@@ -1,35 +1,40 @@
 //! The handler for incoming peer RPCs.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use openraft::AsyncRuntime;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
 };
 use store_api::{Member, MemberId, Term};
+use store_election::{Addressee, Refusal};
 use store_env::{Env, PeerCallError, PeerMethod, PeerService};
+use store_probes::Mutant;
 
 use crate::components::Components;
-use crate::config::TimeoutOverride;
 use crate::deadline::Deadline;
 use crate::encoding::codec::CodecError;
 use crate::encoding::raft_types::{Proposal, RaftLogId};
-use crate::encoding::raft_values::{PositionWire, VoteWire, log_id_from_stored};
+use crate::encoding::raft_values::{PositionWire, VoteWire, incarnations};
 use crate::encoding::rpc::{
     self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, KeepAliveReply, LeaseTtlReply,
     MembershipCall, MembershipReply, SnapshotChunk, StatusReply, Transfer, TransferReply, VoteCall,
     VoteReply, refused,
 };
-use crate::leadership::bootstrap;
-use crate::leadership::catch_up::Stage;
+use crate::leadership::heartbeat;
 use crate::maintenance::{contradiction, corruption_check};
+use crate::storage::log_store::last_position;
 use crate::transport::grpc::ANONYMOUS;
 use crate::transport::snapshot_receiver::SnapshotReceiver;
 
 /// Upper bound on the timeout of a forwarded write.
 const FORWARD_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+/// Interval at which an append that overtook its predecessor looks for it.
+const REORDER_POLL: Duration = Duration::from_millis(1);
 
 /// Handles peer RPCs for the lifetime of the replica.
 pub(crate) struct PeerHandler<E: Env> {
@@ -68,26 +73,19 @@ impl<E: Env> PeerService for PeerHandler<E> {
         }
         match method {
             PeerMethod::Append => {
-                let (call, election_millis) = Append::decode(&body)?;
-                let timeout = match election_millis {
-                    None => replica.promises.cluster_timeout(),
-                    Some(millis) if TimeoutOverride::MILLIS_RANGE.contains(&millis) => {
-                        Duration::from_millis(millis.into())
-                    }
-                    Some(_) => return Err(refused("election timeout is out of range")),
-                };
-                append(&replica, from, call, timeout).await.map(|a| rpc::encode(&a))
+                append(&replica, from, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a))
             }
-            PeerMethod::Vote => {
-                vote(&replica, from, rpc::decode_call(&body)?, false).await.map(|a| rpc::encode(&a))
+            PeerMethod::Heartbeat => {
+                Ok(rpc::encode(&heartbeat::answer(&replica.leadership, from, rpc::decode_call(&body)?)))
             }
+            PeerMethod::Vote => vote(&replica, from, rpc::decode_call(&body)?).await.map(|a| rpc::encode(&a)),
             PeerMethod::PreVote => {
-                vote(&replica, from, rpc::decode_call(&body)?, true).await.map(|a| rpc::encode(&a))
+                Ok(rpc::encode(&heartbeat::answer_poll(&replica.leadership, from, rpc::decode_call(&body)?)))
             }
             PeerMethod::Snapshot => {
                 let chunk: SnapshotChunk = rpc::decode_call(&body)?;
                 check_sender(from, chunk.vote)?;
-                check_leader(&replica, chunk.vote, [chunk.last].into_iter()).await?;
+                check_leader(&replica, chunk.to, chunk.vote, [chunk.last].into_iter()).await?;
                 self.snapshots.receive(&replica.state, from, chunk).await.map(|a| rpc::encode(&a))
             }
             PeerMethod::TransferLeader => {
@@ -109,23 +107,17 @@ impl<E: Env> PeerService for PeerHandler<E> {
                 Ok(rpc::encode(&reply))
             }
             PeerMethod::DiskHealth => Ok(rpc::encode(&replica.disks.health())),
-            PeerMethod::Profile => Ok(rpc::encode(&replica.timeouts.handle(rpc::decode_call(&body)?))),
             PeerMethod::Introduce => {
                 // Report the client URL that each member published, even if another is configured here.
                 let membership = replica.state.membership();
                 let known = membership.nodes().map(|(id, recorded)| {
-                    let member = replica.state.config.resolve_member(MemberId(*id), &recorded.0);
-                    Member { client_url: recorded.0.client_url.clone(), ..member }
+                    let member = replica.state.config.resolve_member(MemberId(*id), &recorded.member);
+                    Member { client_url: recorded.member.client_url.clone(), ..member }
                 });
-                let members = match replica.votes.stage() {
-                    // The other initial members may need the list to start, and the bootstrap waits for them.
-                    Stage::Empty => bootstrap::initial_members(&replica.state.config).collect(),
-                    Stage::Joining | Stage::Initialized | Stage::Done => known.collect(),
-                };
+                let started = incarnations(membership.membership()).into_keys().collect();
                 let cluster_id = replica.state.config.cluster_id.clone();
-                Ok(rpc::encode(&ClusterInfo { cluster_id, members }))
+                Ok(rpc::encode(&ClusterInfo { cluster_id, members: known.collect(), started }))
             }
-            PeerMethod::Voters => Ok(rpc::encode(&replica.state.voting_members())),
             PeerMethod::Membership => {
                 let call: MembershipCall = rpc::decode_call(&body)?;
                 match replica.changer.spawn_change(call).await {
@@ -160,11 +152,10 @@ fn reject_non_member<E: Env>(
             _ => Some(rpc::encode(&MembershipReply::NotLeader)),
         },
         PeerMethod::Append
+        | PeerMethod::Heartbeat
         | PeerMethod::Vote
-        | PeerMethod::PreVote
         | PeerMethod::Snapshot
-        | PeerMethod::TransferLeader
-        | PeerMethod::Profile => {
+        | PeerMethod::TransferLeader => {
             if replica.leadership.leader_lease().is_some_and(|lease| !lease.remaining.is_zero()) {
                 return Err(refused(format!(
                     "member {from} is not in this cluster; it may have been removed"
@@ -177,7 +168,7 @@ fn reject_non_member<E: Env>(
         | PeerMethod::Status
         | PeerMethod::StateHash
         | PeerMethod::DiskHealth
-        | PeerMethod::Voters => None,
+        | PeerMethod::PreVote => None,
     })
 }
 
@@ -192,28 +183,36 @@ fn check_sender(from: MemberId, vote: VoteWire) -> Result<(), PeerCallError> {
 /// Checks that it is safe to accept data from a `leader` whose log has entries at `positions`.
 async fn check_leader<E: Env>(
     replica: &Components<E>,
+    to: Addressee,
     leader: VoteWire,
     positions: impl Iterator<Item = PositionWire>,
 ) -> Result<(), PeerCallError> {
     replica
-        .votes
-        .may_follow(leader.term)
-        .map_err(|reason| refused(format!("member cannot follow: {reason}")))?;
+        .state
+        .election
+        .voter
+        .lock()
+        .check_addressee(to)
+        .map_err(|refusal| refused(refusal.to_string()))?;
     contradiction::check_entries(&replica.state, leader, positions).await
 }
 
-/// Handles an append from a leader whose lease relies on the election `timeout`.
 async fn append<E: Env>(
     replica: &Components<E>,
     from: MemberId,
     call: Append,
-    timeout: Duration,
 ) -> Result<AppendReply, PeerCallError> {
     check_sender(from, call.vote)?;
     let positions: Vec<_> =
         call.previous.into_iter().chain(call.entries.iter().map(|entry| entry.at)).collect();
-    check_leader(replica, call.vote, positions.into_iter()).await?;
-    replica.promises.make(timeout).map_err(|reason| refused(format!("member cannot follow: {reason}")))?;
+    check_leader(replica, call.to, call.vote, positions.into_iter()).await?;
+    if call.is_pipelined {
+        // A gap would make the leader start over from an earlier entry.
+        let deadline = Deadline::<E>::after(replica.state.election_timeout());
+        while last_position(&replica.state.storage.log) < call.previous
+            && deadline.limit(E::Runtime::sleep(REORDER_POLL)).await.is_some()
+        {}
+    }
     let entries: Result<Vec<_>, CodecError> = call.entries.into_iter().map(EntryWire::into_entry).collect();
     let request = AppendEntriesRequest {
         vote: call.vote.vote(),
@@ -223,15 +222,9 @@ async fn append<E: Env>(
     };
     let response =
         replica.state.raft.append_entries(request).await.map_err(|error| refused(error.to_string()))?;
-    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-        // Record the contact before replying: the leader lease's safety depends on this order.
-        replica.leadership.record_leader_append(call.vote.term, Duration::from_millis(call.lease_left_ms));
-    }
     Ok(match response {
         AppendEntriesResponse::Success => AppendReply::Success,
-        AppendEntriesResponse::PartialSuccess(last) => {
-            AppendReply::PartialSuccess(last.as_ref().map(PositionWire::of))
-        }
+        AppendEntriesResponse::PartialSuccess(_) => return Err(refused("only some entries were appended")),
         AppendEntriesResponse::Conflict => AppendReply::Conflict,
         AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(VoteWire::of(&vote)),
     })
@@ -241,27 +234,37 @@ async fn vote<E: Env>(
     replica: &Components<E>,
     from: MemberId,
     call: VoteCall,
-    pre: bool,
 ) -> Result<VoteReply, PeerCallError> {
     check_sender(from, call.vote)?;
-    let cannot_vote = |reason| refused(format!("member cannot vote: {reason}"));
-    // A leader gives up its lease before a transfer.
-    let check_promises = || if call.transfer { Ok(()) } else { replica.promises.allow_vote() };
-    let last = call.last.map(PositionWire::log_id);
-    let allowed = replica.votes.allows(last.as_ref());
-    allowed.and_then(|()| check_promises()).map_err(cannot_vote)?;
-    let request =
-        VoteRequest { vote: call.vote.vote(), last_log_id: last, leadership_transfer: call.transfer };
-    let response =
-        if pre { replica.state.raft.pre_vote(request).await } else { replica.state.raft.vote(request).await };
-    let response = response.map_err(|error| refused(error.to_string()))?;
-    // An append may have overtaken this request.
-    check_promises().map_err(cannot_vote)?;
+    check_candidate(replica, &call).map_err(|refusal| refused(format!("member cannot vote: {refusal}")))?;
+    // The flag turns off openraft's own leader lease, whose length is fixed.
+    let request = VoteRequest {
+        vote: call.vote.vote(),
+        last_log_id: call.last.map(PositionWire::log_id),
+        leadership_transfer: true,
+    };
+    let response = replica.state.raft.vote(request).await.map_err(|error| refused(error.to_string()))?;
     Ok(VoteReply {
         vote: VoteWire::of(&response.vote),
         granted: response.vote_granted,
         last: response.last_log_id.as_ref().map(PositionWire::of),
     })
+}
+
+/// Checks that a candidate may be given to openraft. A vote would wait for any promise anyway, but it would also
+/// depose a leader that works.
+fn check_candidate<E: Env>(replica: &Components<E>, call: &VoteCall) -> Result<(), Refusal> {
+    let (election, now) = (&replica.state.election, replica.state.env.now());
+    election.voter.lock().check_candidate(call.to, call.vote.term)?;
+    if call.transfer {
+        election.voter.lock().release(Term(call.vote.term.0.saturating_sub(1)));
+        return Ok(());
+    }
+    let is_promised = election.voter.lock().check_free(now) == Err(Refusal::HasLeader);
+    if (is_promised || election.timer.lock().is_working_leader(now)) && !Mutant::PromiseIgnored.is_active() {
+        return Err(Refusal::HasLeader);
+    }
+    Ok(())
 }
 
 async fn transfer<E: Env>(
@@ -271,9 +274,13 @@ async fn transfer<E: Env>(
 ) -> Result<TransferReply, PeerCallError> {
     check_sender(from, call.from)?;
     let last = call.last.map(PositionWire::log_id);
-    let allowed = replica.votes.allows(last.as_ref());
-    if call.to == replica.state.config.member.id {
-        allowed.map_err(|reason| refused(format!("member cannot campaign: {reason}")))?;
+    let election = &replica.state.election;
+    if election.voter.lock().ballot() == call.from.ballot() {
+        election.voter.lock().release(call.from.term);
+        election.timer.lock().record_transfer(replica.state.env.now());
+    }
+    if call.to == replica.state.config.member.id && replica.leadership.is_retiring.load(Ordering::Relaxed) {
+        return Err(refused("member cannot campaign: it is shutting down"));
     }
     let request = TransferLeaderRequest::new(call.from.vote(), call.to.0, last);
     let response = replica
@@ -313,17 +320,14 @@ async fn propose_forwarded<E: Env>(
 fn status<E: Env>(replica: &Components<E>) -> StatusReply {
     let view = replica.state.storage.reader.view();
     let log = replica.state.storage.log.state();
-    let must_catch_up = replica.votes.must_catch_up();
-    // The bootstrap relies on the first entry being durable once it is reported.
-    let last = log.last.filter(|_| replica.votes.stage() != Stage::Empty);
     StatusReply {
         member: replica.state.config.member.id,
         term: log.vote.map_or(Term(0), |vote| vote.term),
-        last: last.map(|last| PositionWire::of(&log_id_from_stored(last))),
+        last: last_position(&replica.state.storage.log),
         applied: view.applied().0,
         revision: view.revision(),
         state_hash: view.state_hash(),
         feature_level: replica.state.config.feature_level,
-        must_catch_up,
+        incarnation: replica.state.election.voter.lock().incarnation(),
     }
 }

@@ -2,35 +2,36 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures::future::{Either, select};
+use futures::stream::FuturesOrdered;
 use futures::{Stream, StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::{RPCOption, stream_append_sequential};
+use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
-use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use store_api::{LogIndex, Member, MemberId, Term};
-use store_env::{BootInstant, DiskFile, Env, PeerCallError, PeerMethod, PeerNet};
+use store_election::{Addressee, Timer};
+use store_env::{DiskFile, Env, PeerCallError, PeerMethod, PeerNet};
 use store_probes::{Mutant, Probe};
-use tokio::sync::watch;
 
 use crate::config::ReplicaConfig;
 use crate::deadline::Deadline;
-use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot, StoredMembership};
+use crate::election::{Election, PIPELINE_DEPTH};
+use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
 use crate::encoding::rpc::{
-    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, Transfer, TransferReply, VoteCall,
-    VoteReply,
+    self, Append, AppendReply, EntryWire, SnapshotChunk, SnapshotReply, StatusReply, Transfer, TransferReply,
+    VoteCall, VoteReply,
 };
-use crate::leadership::leader_lease::LeaseTracker;
 use crate::leadership::monitor::MembershipSender;
 use crate::storage::progress::Progress;
 use crate::storage::snapshots::{SnapshotData, SnapshotStore};
@@ -50,20 +51,15 @@ const FULL_MESSAGE_BYTES: usize = 128 << 10;
 /// Number of consecutive timeouts of one snapshot chunk after which the transfer is handed back to openraft.
 const CHUNK_TIMEOUTS_MAX: u32 = 5;
 
-/// Time for which a peer that rejected the leader's election timeout is sent appends without it.
-const OVERRIDE_RETRY: Duration = Duration::from_secs(1);
-
 /// The state that the Raft clients share with the rest of the replica. openraft needs the clients at startup,
 /// before the replica's other components exist.
 pub(crate) struct ClientContext<E: Env> {
     pub(crate) env: E,
     pub(crate) config: Arc<ReplicaConfig>,
-    /// The election timeout that this member would run without an override.
-    pub(crate) cluster_timeout: Duration,
     pub(crate) snapshots: SnapshotStore<E>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) membership: MembershipSender,
-    pub(crate) tracker: Arc<Mutex<LeaseTracker>>,
+    pub(crate) election: Arc<Election>,
     pub(crate) forwarded: Arc<ForwardedWrites>,
     pub(crate) queue: Arc<ProposalQueue>,
 }
@@ -76,35 +72,26 @@ pub(crate) struct RaftClients<E: Env> {
 /// The RPC client for one peer.
 pub(crate) struct RaftClient<E: Env> {
     context: Arc<ClientContext<E>>,
-    to: Member,
-    membership: watch::Receiver<Arc<StoredMembership>>,
-    /// The time until which appends name no election timeout, because the peer rejected it.
-    plain_until: BootInstant,
+    id: MemberId,
+    /// The peer as the membership had it when openraft created this client.
+    peer: Peer,
 }
 
 impl<E: Env> RaftNetworkFactory<Config<E>> for RaftClients<E> {
     type Network = RaftClient<E>;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> RaftClient<E> {
-        RaftClient {
-            context: self.context.clone(),
-            to: self.context.config.resolve_member(MemberId(target), &node.0),
-            membership: self.context.membership.subscribe(),
-            plain_until: BootInstant::default(),
-        }
+        RaftClient { context: self.context.clone(), id: MemberId(target), peer: node.clone() }
     }
 }
 
 impl<E: Env> RaftClient<E> {
-    /// Picks up a change of the peer's address. openraft keeps a client for its whole term as leader.
-    fn refresh_address(&mut self) {
-        if !self.membership.has_changed().unwrap_or(false) {
-            return;
-        }
-        let membership = self.membership.borrow_and_update().clone();
-        if let Some(peer) = membership.membership().get_node(&self.to.id.0) {
-            self.to = self.context.config.resolve_member(self.to.id, &peer.0);
-        }
+    /// Returns the peer's current address. openraft keeps a client for its whole term as leader.
+    fn address(&self) -> Member {
+        let membership = self.context.membership.borrow();
+        self.context
+            .config
+            .resolve_member(self.id, &membership.get_node(&self.id.0).unwrap_or(&self.peer).member)
     }
 
     async fn call<Q: Serialize, A: DeserializeOwned>(
@@ -113,27 +100,96 @@ impl<E: Env> RaftClient<E> {
         message: &Q,
         timeout: Duration,
     ) -> Result<A, PeerCallError> {
-        let reply = self.context.env.net().call(&self.to, method, rpc::encode(message), timeout).await?;
+        let reply =
+            self.context.env.net().call(&self.address(), method, rpc::encode(message), timeout).await?;
         rpc::decode_reply(&reply)
     }
 
-    /// Sends an append. Returns the reply and the election timeout that an acknowledgment promises to honor.
-    async fn send_append(
-        &mut self,
-        append: Append,
-        timeout: Duration,
-    ) -> Result<(AppendReply, Duration), PeerCallError> {
-        let ClientContext { env, config, cluster_timeout, .. } = &*self.context;
-        if config.timeout_override.is_some() && env.now() >= self.plain_until {
-            let body = append.encode(Some(config.timings.election_millis()));
-            match env.net().call(&self.to, PeerMethod::Append, body, timeout).await {
-                // The peer has not recorded this timeout yet.
-                Err(PeerCallError::Refused(_)) => self.plain_until = env.now().plus(OVERRIDE_RETRY),
-                reply => return Ok((rpc::decode_reply(&reply?)?, config.timings.election_max)),
-            }
+    /// Returns the timeout of a call, which is longer if the call `carries_data` that the peer must sync.
+    fn timeout(&self, carries_data: bool) -> Duration {
+        let timeout = self.context.election.timer.lock().call_timeout(self.context.env.now());
+        if carries_data { self.context.config.timings.transfer_timeout.max(timeout * 2) } else { timeout }
+    }
+
+    /// Returns the incarnation that the leader of `term` replicates to. If none is named, it is the first to answer.
+    async fn addressee(&self, term: Term) -> Result<Addressee, PeerCallError> {
+        if let Some(named) = self.peer.incarnation {
+            return Ok(Addressee::Named(named));
         }
-        let reply = env.net().call(&self.to, PeerMethod::Append, append.encode(None), timeout).await?;
-        Ok((rpc::decode_reply(&reply)?, *cluster_timeout))
+        let voter = &self.context.election.voter;
+        if voter.lock().introduced(term, self.id).is_none() {
+            let status: StatusReply = self.call(PeerMethod::Status, &(), self.timeout(false)).await?;
+            voter.lock().introduce(term, self.id, status.incarnation);
+        }
+        let introduced = voter.lock().introduced(term, self.id);
+        introduced
+            .map(Addressee::Introduced)
+            .ok_or_else(|| rpc::refused("this member is no longer the leader"))
+    }
+
+    async fn append(
+        &self,
+        rpc: AppendEntriesRequest<Config<E>>,
+        is_pipelined: bool,
+    ) -> Result<AppendEntriesResponse<Config<E>>, RPCError<Config<E>>> {
+        let timeout = self.timeout(!rpc.entries.is_empty());
+        let failed = |error| self.failed(error, RPCTypes::AppendEntries, timeout);
+        let vote = VoteWire::of(&rpc.vote);
+        let append = Append {
+            to: self.addressee(vote.term).await.map_err(failed)?,
+            vote,
+            previous: rpc.prev_log_id.as_ref().map(PositionWire::of),
+            entries: rpc.entries.iter().map(EntryWire::of).collect(),
+            committed: rpc.leader_commit.as_ref().map(PositionWire::of),
+            is_pipelined,
+        };
+        let reply = match self.call(PeerMethod::Append, &append, timeout).await {
+            Err(_) if Mutant::SubQuorumCommit.is_active() && !rpc.entries.is_empty() => AppendReply::Success,
+            replied => replied.map_err(failed)?,
+        };
+        Ok(match reply {
+            AppendReply::Success => AppendEntriesResponse::Success,
+            AppendReply::Conflict => AppendEntriesResponse::Conflict,
+            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.vote()),
+        })
+    }
+
+    /// Sends `requests` until one fails, and returns their results in order. To distant members, it does not wait
+    /// for one before it sends the next.
+    fn pipeline<'s>(
+        &'s self,
+        requests: BoxStream<'static, AppendEntriesRequest<Config<E>>>,
+    ) -> impl Stream<Item = Appended<E>> + Send + 's {
+        let mut requests = requests.fuse();
+        let mut in_flight = FuturesOrdered::new();
+        let mut has_failed = false;
+        stream::poll_fn(move |context| {
+            if has_failed {
+                return Poll::Ready(None);
+            }
+            let has_room = |count| {
+                count == 0 || (count < PIPELINE_DEPTH && self.context.election.pipeline_spacing().is_some())
+            };
+            while has_room(in_flight.len())
+                && let Poll::Ready(Some(request)) = requests.poll_next_unpin(context)
+            {
+                let is_pipelined = !in_flight.is_empty();
+                if is_pipelined {
+                    Probe::AppendPipelined.hit();
+                }
+                let previous = request.prev_log_id;
+                let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+                in_flight.push_back(async move {
+                    Ok(self.append(request, is_pipelined).await?.into_stream_result(previous, last))
+                });
+            }
+            let result: Option<Appended<E>> = ready!(in_flight.poll_next_unpin(context));
+            if result.is_none() && !requests.is_done() {
+                return Poll::Pending;
+            }
+            has_failed = !matches!(result, Some(Ok(Ok(_))));
+            Poll::Ready(result)
+        })
     }
 
     fn failed(&self, error: PeerCallError, action: RPCTypes, timeout: Duration) -> RPCError<Config<E>> {
@@ -142,34 +198,11 @@ impl<E: Env> RaftClient<E> {
             PeerCallError::Timeout => RPCError::Timeout(Timeout {
                 action,
                 id: self.context.config.member.id.0,
-                target: self.to.id.0,
+                target: self.id.0,
                 timeout,
             }),
             PeerCallError::Refused(_) => RPCError::Network(NetworkError::new(&error)),
         }
-    }
-
-    async fn vote_call(
-        &self,
-        method: PeerMethod,
-        rpc: VoteRequest<Config<E>>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Config<E>>, RPCError<Config<E>>> {
-        let call = VoteCall {
-            vote: VoteWire::of(&rpc.vote),
-            last: rpc.last_log_id.as_ref().map(PositionWire::of),
-            transfer: rpc.leadership_transfer,
-        };
-        let timeout = option.hard_ttl();
-        let reply: VoteReply = self
-            .call(method, &call, timeout)
-            .await
-            .map_err(|error| self.failed(error, RPCTypes::Vote, timeout))?;
-        Ok(VoteResponse {
-            vote: reply.vote.vote(),
-            vote_granted: reply.granted,
-            last_log_id: reply.last.map(PositionWire::log_id),
-        })
     }
 
     /// Sends the snapshot file one chunk at a time, waiting for each to be acknowledged. The follower names
@@ -190,6 +223,8 @@ impl<E: Env> RaftClient<E> {
         let total = snapshot.snapshot.file.sum.bytes;
         let file = self.context.snapshots.file(&snapshot.snapshot.file.path).await.map_err(disk_failed)?;
         let (mut offset, mut timeouts) = (0, 0);
+        let to = self.addressee(VoteWire::of(&vote).term).await;
+        let to = to.map_err(|error| self.failed(error, RPCTypes::InstallSnapshot, self.timeout(false)))?;
         let mut deadline = self.context.env.now().plus(timings.install_timeout);
         loop {
             let bytes_max = self.context.config.snapshots.chunk_bytes;
@@ -198,9 +233,9 @@ impl<E: Env> RaftClient<E> {
             if data.is_empty() && offset < total {
                 return Err(disk_failed(std::io::Error::other("snapshot file is truncated")));
             }
-            let timeout = timings.transfer_timeout;
+            let timeout = self.timeout(true);
             let crc = crc32c::crc32c(&data);
-            let chunk = SnapshotChunk { vote: VoteWire::of(&vote), last, total, offset, crc, data };
+            let chunk = SnapshotChunk { to, vote: VoteWire::of(&vote), last, total, offset, crc, data };
             let reply = match self.call(PeerMethod::Snapshot, &chunk, timeout).await {
                 // The request or reply was lost. Resending is safe, because the receiver knows what it has
                 // installed or is installing.
@@ -218,7 +253,7 @@ impl<E: Env> RaftClient<E> {
             };
             match reply {
                 SnapshotReply::Installing if self.context.env.now() < deadline => {
-                    E::Runtime::sleep(timings.heartbeat).await;
+                    E::Runtime::sleep(Timer::TICK).await;
                 }
                 SnapshotReply::Installing => {
                     let reason = "timed out waiting for the follower to install the snapshot";
@@ -296,12 +331,12 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Appended<E>>, RPCError<Config<E>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Config<E>>> + OptionalSend + Unpin + 'static,
     {
-        let (context, to) = (self.context.clone(), self.to.id);
+        let (context, to) = (self.context.clone(), self.id);
         // If more entries are about to follow, they arrive no later than a separate commit message would
         // complete.
         let awaits = move |sent_commit| {
@@ -312,49 +347,15 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
             context.progress.applied() >= last && !context.forwarded.has_clients(to, context.env.now())
         };
         let requests = delay_spare_follower::<E>(Box::pin(piggyback_commits::<E>(input, awaits)), was_spare);
-        stream_append_sequential(self, Box::pin(requests), option)
+        Box::pin(std::future::ready(Ok(self.pipeline(Box::pin(requests)).boxed())))
     }
 
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Config<E>>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Config<E>>, RPCError<Config<E>>> {
-        self.refresh_address();
-        let sent = self.context.env.now();
-        let term = Term(rpc.vote.leader_id.term);
-        let timeout = if rpc.entries.is_empty() {
-            option.hard_ttl()
-        } else {
-            // openraft suggests the heartbeat interval, which a slow disk or link might never meet.
-            self.context.config.timings.transfer_timeout
-        };
-        let append = Append {
-            vote: VoteWire::of(&rpc.vote),
-            previous: rpc.prev_log_id.as_ref().map(PositionWire::of),
-            entries: rpc.entries.iter().map(EntryWire::of).collect(),
-            committed: rpc.leader_commit.as_ref().map(PositionWire::of),
-            lease_left_ms: self.context.tracker.lock().remaining(sent).as_millis() as u64,
-        };
-        let (reply, promised) = match self.send_append(append, timeout).await {
-            Err(_) if Mutant::SubQuorumCommit.is_active() && !rpc.entries.is_empty() => {
-                return Ok(AppendEntriesResponse::Success);
-            }
-            replied => replied.map_err(|error| self.failed(error, RPCTypes::AppendEntries, timeout))?,
-        };
-        if !matches!(reply, AppendReply::HigherVote(_)) {
-            // Backdate the acknowledgment if it does not cover a whole lease.
-            let uncovered = self.context.config.timings.lease().saturating_sub(promised / 2);
-            self.context.tracker.lock().record_ack(term, self.to.id, sent.minus(uncovered));
-        }
-        Ok(match reply {
-            AppendReply::Success => AppendEntriesResponse::Success,
-            AppendReply::PartialSuccess(last) => {
-                AppendEntriesResponse::PartialSuccess(last.map(PositionWire::log_id))
-            }
-            AppendReply::Conflict => AppendEntriesResponse::Conflict,
-            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.vote()),
-        })
+        self.append(rpc, false).await
     }
 
     async fn vote(
@@ -362,15 +363,22 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
         rpc: VoteRequest<Config<E>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Config<E>>, RPCError<Config<E>>> {
-        self.vote_call(PeerMethod::Vote, rpc, option).await
-    }
-
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest<Config<E>>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Config<E>>, RPCError<Config<E>>> {
-        self.vote_call(PeerMethod::PreVote, rpc, option).await
+        let call = VoteCall {
+            to: self.peer.addressee(),
+            vote: VoteWire::of(&rpc.vote),
+            last: rpc.last_log_id.as_ref().map(PositionWire::of),
+            transfer: rpc.leadership_transfer,
+        };
+        let timeout = option.hard_ttl();
+        let reply: VoteReply = self
+            .call(PeerMethod::Vote, &call, timeout)
+            .await
+            .map_err(|error| self.failed(error, RPCTypes::Vote, timeout))?;
+        Ok(VoteResponse {
+            vote: reply.vote.vote(),
+            vote_granted: reply.granted,
+            last_log_id: reply.last.map(PositionWire::log_id),
+        })
     }
 
     async fn full_snapshot(
@@ -380,7 +388,6 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Config<E>>, StreamingError<Config<E>>> {
-        self.refresh_address();
         let cancel = std::pin::pin!(cancel);
         let send = std::pin::pin!(self.send_snapshot(vote, snapshot));
         match select(cancel, send).await {
@@ -399,6 +406,8 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
             to: MemberId(*req.to_node_id()),
             last: req.last_log_id().map(PositionWire::of),
         };
+        // The term may have changed since the transfer was requested.
+        self.context.election.voter.lock().release(call.from.term);
         let timeout = option.hard_ttl();
         let reply = self
             .call(PeerMethod::TransferLeader, &call, timeout)

@@ -2,13 +2,17 @@
 //!
 //! Proposals that arrive while a round is in flight are queued and then appended together in as few entries
 //! as possible, with one message per follower and one fsync per log. Concurrent writers thus share the cost
-//! of an entry, and a lone writer sees no added latency. See ADR 5.
+//! of an entry, and a lone writer sees no added latency. Between distant members, rounds overlap. See ADR 5.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures::future::{Either, select};
+use futures::StreamExt;
+use futures::future::{Either, pending, select};
+use futures::stream::FuturesUnordered;
+use openraft::AsyncRuntime;
 use openraft::errors::ClientWriteError;
 use openraft::impls::OneshotResponder;
 use store_api::WrittenAt;
@@ -17,6 +21,7 @@ use store_probes::Probe;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::deadline::Deadline;
+use crate::election::PIPELINE_DEPTH;
 use crate::encoding::envelope::{BATCH_PROPOSALS_MAX, LENGTH_BYTES, PROPOSAL_TARGET};
 use crate::encoding::raft_types::Proposal;
 use crate::encoding::raft_values::log_index;
@@ -88,34 +93,57 @@ impl<E: Env> Batcher<E> {
         reply.await.unwrap_or_else(|_| stopped())
     }
 
-    /// Drains the queue one round at a time until the replica stops.
+    /// Drains the queue in rounds until the replica stops.
     pub(crate) async fn run(&self, mut waiting: ProposalReceiver) {
         let before = &self.queue.last_round;
+        let mut rounds = FuturesUnordered::new();
         loop {
             let writers = concurrent_writers(before.load(Ordering::Relaxed), waiting.len());
             let take = take::<E>(&mut waiting, writers.unwrap_or(1).min(ROUND_MAX));
-            let mut taken = match select(self.state.stopping(), std::pin::pin!(take)).await {
-                Either::Right((taken, _)) if !taken.is_empty() => taken,
-                _ => return,
-            };
+            let mut taken =
+                match select(self.state.stopping(), pin!(while_completing(&mut rounds, take))).await {
+                    Either::Right((taken, _)) if !taken.is_empty() => taken,
+                    _ => return,
+                };
             // Skip proposals whose callers have timed out with an unknown outcome.
             taken.retain(|waiting| !waiting.reply.is_closed());
             before.store(taken.len(), Ordering::Relaxed);
+            if !self.is_able_to_commit() {
+                for waiting in taken.drain(..) {
+                    waiting.reply.send(ForwardReply::NotProposed).ok();
+                }
+            }
             let mut in_flight = Vec::new();
             while !taken.is_empty() {
                 let rest = taken.split_off(self.batch_len(&taken));
                 in_flight.push(self.append_entry(taken).await);
                 taken = rest;
             }
-            let deadline = Deadline::<E>::after(self.state.config.timings.scaled(ROUND_TIMEOUT));
-            for (applied, replies) in in_flight {
-                let timed_out = || ForwardReply::Unknown("timed out waiting for commit".to_owned());
-                let reply = deadline.limit(applied).await.unwrap_or_else(timed_out);
-                for waiting in replies {
-                    waiting.send(reply.clone()).ok();
+            let deadline = Deadline::<E>::after(self.state.scaled(ROUND_TIMEOUT));
+            rounds.push(async move {
+                for (applied, replies) in in_flight {
+                    let timed_out = || ForwardReply::Unknown("timed out waiting for commit".to_owned());
+                    let reply = deadline.limit(applied).await.unwrap_or_else(timed_out);
+                    for waiting in replies {
+                        waiting.send(reply.clone()).ok();
+                    }
                 }
+            });
+            let spacing = self.state.election.pipeline_spacing();
+            if let Some(spacing) = spacing {
+                while_completing(&mut rounds, E::Runtime::sleep(spacing)).await;
+            }
+            while rounds.len() >= spacing.map_or(1, |_| PIPELINE_DEPTH) {
+                rounds.next().await;
             }
         }
+    }
+
+    /// Returns whether a write is likely to commit. If not, a rejection is better than an unknown outcome. A new
+    /// cluster accepts none while it would not survive the loss of a member.
+    fn is_able_to_commit(&self) -> bool {
+        let is_working = self.state.election.timer.lock().is_working_leader(self.state.env.now());
+        is_working && !self.state.is_founding()
     }
 
     /// Returns how many leading proposals fit into one entry (at least one).
@@ -168,6 +196,15 @@ impl<E: Env> Batcher<E> {
             several => Proposal::batched(several.iter(), now()),
         }
     }
+}
+
+/// Waits for `work`, and meanwhile answers the proposers of the `rounds` in flight.
+async fn while_completing<R: Future, W: Future>(rounds: &mut FuturesUnordered<R>, work: W) -> W::Output {
+    let completing = async {
+        while rounds.next().await.is_some() {}
+        pending().await
+    };
+    select(pin!(work), pin!(completing)).await.factor_first().0
 }
 
 /// Returns the estimated number of concurrent writers if it is high enough to linger. `before` is the size of

@@ -182,7 +182,7 @@ impl<E: Env> Proposer<E> {
     }
 
     fn forward_timeout(&self) -> Duration {
-        self.state.config.timings.scaled(FORWARD_TIMEOUT)
+        self.state.scaled(FORWARD_TIMEOUT)
     }
 
     fn envelope(&self, command: Command, context: WriteContext) -> Result<Envelope, WriteError> {

@@ -125,7 +125,6 @@ impl Cluster {
         let Some(local) = members.iter_mut().find(|member| member.name == self.name) else {
             return Err(Error::Config(format!("{:?} is not one of the initial members", self.name)));
         };
-        // The URL is never empty, because peers rely on it to detect a wiped member.
         local.client_url = match self.client_url.as_str() {
             "" => format!("embedded://{}", self.name),
             url => url.to_owned(),
@@ -165,12 +164,10 @@ impl Cluster {
                 initial
             }
             (None, Bootstrap::Join) => {
-                let auth = security.anonymous_auth()?;
                 let peers: Vec<String> = initial.peers().map(|peer| peer.peer_address.clone()).collect();
-                let info = first_cluster_info(&auth, &peers).await?;
+                let info = first_cluster_info(&security.anonymous_auth()?, &peers).await?;
                 let identity = as_added(initial, &info)?;
                 wiped_member::reject_if_started(&identity, &info)?;
-                wiped_member::reject(&identity, &auth).await?;
                 identity
             }
             (None, Bootstrap::Rejoin) => {
@@ -270,7 +267,8 @@ mod tests {
     #[test]
     fn added_member_adopts_the_assigned_id() {
         let added = Member { id: MemberId(77), name: String::new(), ..identity("c").member };
-        let info = ClusterInfo { cluster_id: "00000000000000ab".into(), members: vec![added] };
+        let info =
+            ClusterInfo { cluster_id: "00000000000000ab".into(), members: vec![added], started: [].into() };
         let joined = as_added(identity("c"), &info).expect("the member was added");
         assert_eq!(joined.cluster_id, info.cluster_id);
         assert_eq!((joined.member.id, joined.member.name.as_str()), (MemberId(77), "c"));

@@ -26,7 +26,7 @@ const BOOTSTRAP_MARKER: &str = "begins";
 pub struct ProvisionedCluster {
     /// The cluster ID. Peers and data directories of other clusters are rejected.
     pub cluster_id: String,
-    /// This member. Its client URL must not be empty. Its ID is [`ANONYMOUS`](crate::ANONYMOUS) if it is not an
+    /// This member. Its ID is [`ANONYMOUS`](crate::ANONYMOUS) if it is not an
     /// initial member.
     pub member: Member,
     /// All known members, including this one.
@@ -62,9 +62,6 @@ impl ProvisionedCluster {
         stored: Option<(String, MemberId)>,
         security: &PeerSecurity,
     ) -> Result<StartPlan, Error> {
-        if self.member.client_url.is_empty() {
-            return Err(Error::Config("the member's client URL must not be empty".to_owned()));
-        }
         let configured = self.identity();
         let id = match stored {
             // The member rejoined earlier under an ID that is not in the configuration.
@@ -94,7 +91,7 @@ impl ProvisionedCluster {
         let path = self.marker_dir.join(BOOTSTRAP_MARKER);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            // A marker that reappeared after a power loss would let a wiped member start under its old ID.
+            // A marker that reappeared after a power loss would let a wiped single member found an empty cluster.
             removed => {
                 removed.and_then(|()| File::open(&self.marker_dir)?.sync_all()).map_err(Error::io(&path))
             }

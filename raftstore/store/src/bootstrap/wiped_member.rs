@@ -1,9 +1,7 @@
 //! Detects a member that has lost its data, and either rejects it or replaces it under a new ID.
 //!
 //! A peer's view of the membership can be stale, so all reachable peers are queried, and one that has seen the
-//! member start overrides the rest. If no reachable peer has seen it, the member starts under its old ID, but the
-//! replica does not vote until every initial member has confirmed that the cluster is new, or it has caught up with
-//! a leader.
+//! member start overrides the rest.
 
 use std::time::Duration;
 
@@ -33,7 +31,7 @@ enum Registration {
 
 fn registration(local: &Member, info: &ClusterInfo) -> Registration {
     match info.members.iter().find(|member| member.shares_address(local)) {
-        Some(member) if member.client_url.is_empty() => Registration::Unstarted(member.id),
+        Some(member) if !info.started.contains(&member.id) => Registration::Unstarted(member.id),
         Some(member) => Registration::Wiped(member.id),
         None => match info.members.iter().find(|member| member.name == local.name) {
             Some(member) => Registration::NameTaken(member.peer_address.clone()),
@@ -56,7 +54,7 @@ pub(super) async fn reject(identity: &Identity, auth: &PeerAuth) -> Result<(), E
 /// Fails if `info` shows that a member with this ID has started before.
 pub(super) fn reject_if_started(identity: &Identity, info: &ClusterInfo) -> Result<(), Error> {
     let Member { id, name, .. } = &identity.member;
-    if info.members.iter().any(|member| member.id == *id && !member.client_url.is_empty()) {
+    if info.started.contains(id) {
         return Err(Error::WipedMember { name: name.clone(), id: *id });
     }
     Ok(())
@@ -122,22 +120,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_with_a_published_client_url_counts_as_wiped() {
-        let member = |id: u64, client_url: &str| Member {
+    fn member_with_a_named_incarnation_counts_as_wiped() {
+        let member = |id: u64| Member {
             id: MemberId(id),
             name: format!("m{id}"),
             peer_address: format!("10.0.0.{id}:2380"),
-            client_url: client_url.to_owned(),
+            client_url: String::new(),
         };
-        let members =
-            vec![member(1, "https://10.0.0.1:6443"), member(2, ""), member(3, "https://10.0.0.3:6443")];
-        let info = ClusterInfo { cluster_id: "c".to_owned(), members };
-        let check =
-            |id, expected| assert_eq!(registration(&member(id, "configured"), &info), expected, "{id}");
+        let members = vec![member(1), member(2), member(3)];
+        let info = ClusterInfo { cluster_id: "c".to_owned(), members, started: [1, 3].map(MemberId).into() };
+        let check = |id, expected| assert_eq!(registration(&member(id), &info), expected, "{id}");
         check(2, Registration::Unstarted(MemberId(2)));
         check(3, Registration::Wiped(MemberId(3)));
         check(4, Registration::Absent);
-        let moved = Member { peer_address: "10.0.0.9:2380".to_owned(), ..member(3, "configured") };
+        let moved = Member { peer_address: "10.0.0.9:2380".to_owned(), ..member(3) };
         assert_eq!(registration(&moved, &info), Registration::NameTaken("10.0.0.3:2380".to_owned()));
     }
 }

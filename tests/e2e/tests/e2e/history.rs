@@ -133,18 +133,5 @@ fn etcd_api_of_a_master() -> Result<()> {
     // The Kubernetes admin certificate grants no access to the store.
     let rejected = run_as(&["get", key, "--at-revision", revision], "admin")?;
     ensure!(rejected.code == 1 && !rejected.out.contains("\"k\""), "{} {}", rejected.code, rejected.out);
-
-    // Masters adopt a new election timeout one at a time, each by re-executing in place.
-    let pids = || cluster.masters()?.iter().map(|master| cluster.pid(master)).collect::<Result<Vec<_>>>();
-    let before = pids()?;
-    let received = run_as(&["profile", "--election", "400ms"], "etcd-client")?.ok()?;
-    ensure!(received.contains("400 ms"), "{received}");
-    eventually("all masters use the new election timeout", TIMEOUT, || {
-        let status = cluster.status()?;
-        let members = status["members"].as_array().context("members")?;
-        ensure!(members.iter().all(|member| member["electionMilliseconds"] == 400), "{status}");
-        Ok(())
-    })?;
-    ensure!(pids()? == before, "a master exited");
-    eventually("the masters serve writes", TIMEOUT, || kubectl.create_config_map("after"))
+    Ok(())
 }

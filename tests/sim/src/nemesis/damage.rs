@@ -16,8 +16,8 @@ use crate::rules;
 use crate::schedule::FaultKind;
 use crate::workload::Client;
 
-/// The time for which damage waits for the cluster to recover from earlier faults.
-const INTACT_WAIT: Duration = Duration::from_secs(1);
+/// The time for which damage waits for evidence that the cluster is founded.
+const FOUNDING_WAIT: Duration = Duration::from_secs(1);
 /// The size of the part of a write in which a bit flip hits the first WAL frame.
 const FRAME_HEAD_BYTES: u64 = 24;
 
@@ -25,7 +25,7 @@ const FRAME_HEAD_BYTES: u64 = 24;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Damage {
     FlipAnywhere,
-    /// A bit flip in the last write to the WAL, which looks like a torn tail although it was acknowledged.
+    /// A bit flip in the last write to the WAL, which must not pass for a torn tail.
     FlipInLastWrite,
     TruncateFile,
     DeleteFile,
@@ -52,14 +52,13 @@ impl Injector {
     pub(super) async fn damage(&mut self, kind: FaultKind) -> Result<(), Finding> {
         let cluster = self.cluster.clone();
         let Ok(mut operator) = self.operator.clone().try_lock_owned() else { return Ok(()) };
-        let mut retry = cluster.retry(INTACT_WAIT);
-        while retry.attempt().await && !cluster.is_intact() {}
-        if !cluster.is_intact() {
+        let mut retry = cluster.retry(FOUNDING_WAIT);
+        while retry.attempt().await && !cluster.is_founded() {}
+        if !cluster.is_founded() {
             return Ok(());
         }
         let victim = self.rng.one_of(&cluster.members());
         self.victims.push(victim);
-        cluster.set_damaged(Some(victim));
         let (mut damage, mut absent) = (None, Vec::new());
         match kind {
             FaultKind::BitFlip => {
@@ -86,27 +85,20 @@ impl Injector {
             self.hold(1000, 2500).await;
             absent.into_iter().for_each(|id| cluster.start(id));
         }
-        if !has_started? {
+        // A wiped member starts, and stops once a leader tells it that it is another incarnation.
+        if !has_started? || damage == Some(Damage::Wipe) {
             Event::DamageRejected.hit();
+            self.hold(0, 2000).await;
             let replaced = operator.replace(victim).await;
             // Other faults may have restarted it.
             while cluster.take_failure(victim).is_some() {}
             return replaced;
         }
         Event::DamageTolerated.hit();
-        match damage {
-            // A wiped master rejoins under a new ID.
-            Some(Damage::Wipe) => {
-                self.hold(0, 2000).await;
-                return operator.replace(victim).await;
-            }
-            Some(lost @ (Damage::DeleteNewestSegment | Damage::DeleteLog)) => {
-                let what = format!("member {victim} started after {lost:?}");
-                cluster.recorder.report(rules::violation(rules::DETECTS_LOST_LOG, what, ""));
-            }
-            _ => {}
+        if let Some(lost @ (Damage::DeleteNewestSegment | Damage::DeleteLog)) = damage {
+            let what = format!("member {victim} started after {lost:?}");
+            cluster.recorder.report(rules::violation(rules::DETECTS_LOST_LOG, what, ""));
         }
-        cluster.set_damaged(None);
         Ok(())
     }
 

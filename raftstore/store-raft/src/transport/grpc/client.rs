@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::transport::grpc::connection::{ConnectError, Connection};
 use crate::transport::grpc::message::Call;
-use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth};
+use crate::transport::grpc::tls::PeerAuth;
 use crate::transport::grpc::traffic::Traffic;
 
 /// Number of consecutive timeouts after which a connection is replaced. Otherwise a link that has recovered
@@ -184,16 +184,6 @@ impl Debug for TonicNet {
 }
 
 impl PeerNet for TonicNet {
-    async fn introduce(&self, to: &Member, timeout: Duration) -> Result<Bytes, PeerCallError> {
-        let (auth, from) = (self.inner.auth.clone(), self.inner.listen_ip.get().copied());
-        let call = async {
-            let connection = connect(auth, from, ANONYMOUS, &to.peer_address).await;
-            let call = Call::new(self.inner.me, ANONYMOUS, PeerMethod::Introduce, Bytes::new());
-            connection.map_err(|error| PeerCallError::Unreachable(error.to_string()))?.call(call).await
-        };
-        tokio::time::timeout(timeout, call).await.unwrap_or(Err(PeerCallError::Timeout))
-    }
-
     async fn call(
         &self,
         to: &Member,

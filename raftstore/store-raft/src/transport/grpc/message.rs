@@ -122,8 +122,8 @@ impl Reply {
     }
 }
 
-/// The wire number of each method. Numbers are never reused, and 15 is retired.
-const METHODS: [(u32, PeerMethod); 14] = [
+/// The wire number of each method. Numbers are never reused, and 13 to 15 are retired.
+const METHODS: [(u32, PeerMethod); 13] = [
     (1, PeerMethod::Append),
     (2, PeerMethod::Vote),
     (3, PeerMethod::PreVote),
@@ -136,8 +136,7 @@ const METHODS: [(u32, PeerMethod); 14] = [
     (10, PeerMethod::Introduce),
     (11, PeerMethod::DiskHealth),
     (12, PeerMethod::StateHash),
-    (13, PeerMethod::Profile),
-    (14, PeerMethod::Voters),
+    (16, PeerMethod::Heartbeat),
 ];
 
 fn number(method: PeerMethod) -> u32 {

@@ -1,0 +1,15 @@
+//! The rules of a member's part in elections, as pure state machines. openraft counts the votes and compares the
+//! logs; this crate decides whose votes count, and when one may be cast. ADR 21 has the design.
+//!
+//! - [`Voter`] is what safety depends on: bootstrap, incarnations and the leader lease. The `model` crate checks it.
+//! - [`Timer`] is what liveness depends on: heartbeats, pre-votes and the election timeout. The simulator checks it.
+//!
+//! Nothing here reads a clock, draws a random number or does I/O.
+
+mod quorum;
+mod timer;
+mod voter;
+
+pub use quorum::{Voters, founding_voters, is_quorum};
+pub use timer::{Action, Answer, InvalidTimeout, Situation, TimeoutOverride, Timer};
+pub use voter::{Addressee, Ballot, DEFAULT_TIMEOUT, Incarnation, Refusal, Voter};

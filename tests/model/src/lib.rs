@@ -1,0 +1,136 @@
+//! Models that check [`store_election::Voter`] for safety, with Stateright. The counterpart in etcd is its TLA+
+//! specification, but these run the code that a member runs.
+//!
+//! Raft itself is openraft's, and is modeled by its rules from the paper. `history` explores bootstrap, lost data
+//! directories and replacement, and `lease` explores time, restarts and transfers. Each can be checked with one
+//! [`Rule`] left out, which must make it fail.
+
+mod history;
+mod lease;
+
+use std::fmt::{self, Display, Formatter};
+use std::hash::Hash;
+use std::time::Duration;
+
+use stateright::{Checker, Model};
+
+/// A rule that safety depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rule {
+    /// Only the addressed incarnation votes.
+    AddressedVotes,
+    /// Only the addressed incarnation acknowledges entries.
+    AddressedAppends,
+    /// The only quorum of a new cluster is all of its members.
+    UnanimousFounding,
+    /// A founder's vote is not repeated within a term.
+    FreshFoundingTerm,
+    /// A vote waits until the voter's promises have run out.
+    VoteWaits,
+    /// A member promises nothing to a leader once it has decided on a later vote.
+    VoteEndsPromises,
+    /// The lease counts from when a heartbeat was sent.
+    LeaseCountsFromSending,
+    /// A member withholds its vote after a restart.
+    RestartWaits,
+    /// A promise is no longer than the timeout on the disk.
+    PromiseIsRecorded,
+    /// The timeout on the disk is not lowered below a running promise.
+    RecordCoversPromise,
+    /// A leader gives up the lease before it releases its followers.
+    LeaderReleasesFirst,
+}
+
+impl Rule {
+    /// The rules that [`check_history`] depends on.
+    pub const HISTORY: [Rule; 4] =
+        [Rule::AddressedVotes, Rule::AddressedAppends, Rule::UnanimousFounding, Rule::FreshFoundingTerm];
+    /// The rules that [`check_lease`] depends on.
+    pub const LEASE: [Rule; 7] = [
+        Rule::VoteWaits,
+        Rule::VoteEndsPromises,
+        Rule::LeaseCountsFromSending,
+        Rule::RestartWaits,
+        Rule::PromiseIsRecorded,
+        Rule::RecordCoversPromise,
+        Rule::LeaderReleasesFirst,
+    ];
+}
+
+/// The bounds of a search.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    /// The number of voters.
+    pub voters: usize,
+    /// The last term.
+    pub terms: u64,
+    /// The number of lost data directories, or of restarts, transfers and recorded timeouts.
+    pub faults: u8,
+    /// The rule to leave out.
+    pub without: Option<Rule>,
+    /// The time after which the search ends early.
+    pub time: Option<Duration>,
+}
+
+impl Bounds {
+    fn has(&self, rule: Rule) -> bool {
+        self.without != Some(rule)
+    }
+}
+
+/// The result of a search.
+#[derive(Clone, Debug)]
+pub struct Outcome {
+    /// The number of distinct states.
+    pub states: usize,
+    /// The violated property and the steps that lead there.
+    pub violation: Option<String>,
+    /// The situations that the search should have reached and did not.
+    pub unreached: Vec<&'static str>,
+}
+
+impl Display for Outcome {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "{} states, {}", self.states, self.violation.as_deref().unwrap_or("no violation"))?;
+        self.unreached.iter().try_for_each(|situation| write!(f, "; never reached: {situation}"))
+    }
+}
+
+/// Checks that committed entries are never lost and that a term has one leader.
+pub fn check_history(bounds: Bounds) -> Outcome {
+    search(history::History(bounds), bounds)
+}
+
+/// Checks that two members never hold the leader lease at once.
+pub fn check_lease(bounds: Bounds) -> Outcome {
+    search(lease::Lease(bounds), bounds)
+}
+
+fn search<M>(model: M, bounds: Bounds) -> Outcome
+where
+    M: Model + Send + Sync + 'static,
+    M::State: Clone + Hash + PartialEq + Send + Sync,
+    M::Action: Clone + PartialEq + fmt::Debug,
+{
+    let properties = model.properties();
+    let mut builder = model.checker().finish_when(stateright::HasDiscoveries::AnyFailures);
+    if let Some(time) = bounds.time {
+        builder = builder.timeout(time).threads(std::thread::available_parallelism().map_or(1, usize::from));
+    }
+    // Depth first, because the frontier of a breadth-first search would not fit in memory.
+    let checker = builder.spawn_dfs().join();
+    let mut found = checker.discoveries();
+    let mut outcome =
+        Outcome { states: checker.unique_state_count(), violation: None, unreached: Vec::new() };
+    for property in properties {
+        match (property.expectation, found.remove(property.name)) {
+            (stateright::Expectation::Sometimes, None) => outcome.unreached.push(property.name),
+            (stateright::Expectation::Always, Some(path)) => {
+                outcome.violation =
+                    Some(format!("violated: {}, by {:?}", property.name, path.into_actions()));
+            }
+            _ => {}
+        }
+    }
+    outcome
+}

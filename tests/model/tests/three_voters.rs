@@ -1,0 +1,26 @@
+//! Checks both models exhaustively for three voters, and that each rule is needed.
+
+use model::{Bounds, Outcome, Rule, check_history, check_lease};
+
+fn check(search: fn(Bounds) -> Outcome, bounds: Bounds, rules: &[Rule]) {
+    let outcome = search(bounds);
+    assert!(outcome.violation.is_none() && outcome.unreached.is_empty(), "{outcome}");
+    for rule in rules {
+        let outcome = search(Bounds { without: Some(*rule), ..bounds });
+        assert!(outcome.violation.is_some(), "without {rule:?}: {outcome}");
+    }
+}
+
+#[test]
+fn history_is_kept_only_with_every_rule() {
+    check(
+        check_history,
+        Bounds { voters: 3, terms: 3, faults: 1, without: None, time: None },
+        &Rule::HISTORY,
+    );
+}
+
+#[test]
+fn lease_is_exclusive_only_with_every_rule() {
+    check(check_lease, Bounds { voters: 3, terms: 2, faults: 2, without: None, time: None }, &Rule::LEASE);
+}
