@@ -83,6 +83,7 @@ async fn connect(cluster: &Cluster<'_>) -> Result<Connection> {
         },
         bearer_token: None,
         follow_leader: true,
+        leader_floor: 0,
         user_agent: "xebec-bench".to_owned(),
         request_timeout: REQUEST_TIMEOUT,
     };

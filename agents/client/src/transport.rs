@@ -34,6 +34,10 @@ const LEADER_POLL: Duration = Duration::from_millis(200);
 /// Timeout of one poll. A master that exceeds it is considered unreachable for that round.
 const LEADER_POLL_TIMEOUT: Duration = Duration::from_millis(300);
 const LEADER_RESPONSE_BYTES_MAX: usize = 16 * 1024;
+/// The reasons for which requests are not sent.
+const NO_LEADER_YET: &str = "no master is known to hold the leader lease";
+const SUPERSEDED: &str = "the reachable masters are behind a leader that this node has followed; if their cluster was \
+                          superseded by a restore, start its successor, or go back with `xebec recover`";
 
 /// The configuration of a cluster connection.
 #[derive(Clone, Debug)]
@@ -48,6 +52,9 @@ pub struct ConnectConfig {
     /// Whether to connect to the leader and follow leadership changes. Otherwise the first reachable server
     /// is used until it fails.
     pub follow_leader: bool,
+    /// The result of [`Connection::wait_for_floor_above`] in an earlier run, or 0. With `follow_leader`, no request is
+    /// sent until a leader is known whose term began at this revision or later.
+    pub leader_floor: u64,
     /// The program's name, sent as User-Agent.
     pub user_agent: String,
     /// Timeout for the response to a non-streaming request.
@@ -100,6 +107,13 @@ impl Connection {
         tokio::time::timeout(wait, known).await.ok()?.ok()?.leader.clone()
     }
 
+    /// Waits until a leader has been followed whose term began after revision `known`, and returns that revision.
+    pub async fn wait_for_floor_above(&self, known: u64) -> u64 {
+        let mut target = self.target.subscribe();
+        let raised = target.wait_for(|target| target.floor > known).await;
+        raised.expect("invariant: the connection owns the sender").floor
+    }
+
     /// Replaces the list of masters that are polled for the leader.
     pub fn set_servers(&self, servers: Vec<Uri>) {
         self.target.send_modify(|target| target.servers = servers.into());
@@ -125,7 +139,11 @@ pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection
     let started = tokio::time::Instant::now();
     loop {
         let round = poller.poll_all(&config.servers).await;
-        let responses: Vec<Leader> = round.iter().filter_map(|(_, response)| response.clone().ok()).collect();
+        let responses: Vec<Leader> = round
+            .iter()
+            .filter_map(|(_, response)| response.clone().ok())
+            .filter(|leader| target.accepts(leader))
+            .collect();
         let reachable =
             round.iter().find(|(_, response)| !matches!(response, Err(PollError::Unreachable(_))));
         if let Some(leader) = choose(None, &responses).filter(|_| config.follow_leader) {
@@ -225,6 +243,10 @@ struct Target {
     /// The masters to poll for the leader.
     servers: Arc<[Uri]>,
     leader: Option<Leader>,
+    /// The revision at which the term of the latest leader began. Every restore and recovery starts above it.
+    floor: u64,
+    /// Why requests fail without being sent, if they do.
+    refusal: Option<&'static str>,
     /// Canceled when the destination changes, which ends watches so that they resume on the new master.
     moved: CancellationToken,
 }
@@ -235,7 +257,13 @@ impl Target {
         let base = config.servers.first().cloned().ok_or(ConnectError::NoServer)?;
         let http = http_client(&config.tls, Some(PATH_TIMEOUT))?;
         let servers = config.servers.clone().into();
-        Ok(Target { http, base, servers, leader: None, moved: CancellationToken::new() })
+        let floor = config.leader_floor;
+        let refusal = (config.follow_leader && floor > 0).then_some(NO_LEADER_YET);
+        Ok(Target { http, base, servers, leader: None, floor, refusal, moved: CancellationToken::new() })
+    }
+
+    fn accepts(&self, leader: &Leader) -> bool {
+        leader.since().0 >= self.floor
     }
 
     fn end_watches(&mut self) {
@@ -251,6 +279,8 @@ impl Target {
             self.end_watches();
             self.base = base;
         }
+        self.floor = leader.since().0;
+        self.refusal = None;
         self.leader = Some(leader);
     }
 }
@@ -307,13 +337,25 @@ impl LeaderPoller {
             self.servers.clone_from(&current.servers);
             let current_response = self.poll(&current.base).await;
             if follow_leader {
-                if matches!(&current_response, Ok(leader) if leader.is_self) {
-                    if current.leader.as_ref().map(|leader| leader.term)
-                        != current_response.as_ref().ok().map(|l| l.term)
+                if let Ok(leader) = &current_response
+                    && leader.is_self
+                    && current.accepts(leader)
+                {
+                    if current.refusal.is_some()
+                        || current.leader.as_ref().map(Leader::since) != Some(leader.since())
                     {
-                        self.switch_leader(&target, current_response.into_iter().collect());
+                        self.switch_leader(&target, vec![leader.clone()]);
                     }
                     continue;
+                }
+                // The address of the leader can come back with the data of an earlier cluster.
+                if matches!(&current_response, Ok(leader) if !current.accepts(leader))
+                    && current.refusal != Some(SUPERSEDED)
+                {
+                    target.send_modify(|target| {
+                        target.end_watches();
+                        target.refusal = Some(SUPERSEDED);
+                    });
                 }
                 let mut responses: Vec<Leader> = self
                     .poll_all(&self.servers)
@@ -339,7 +381,8 @@ impl LeaderPoller {
         }
     }
 
-    fn switch_leader(&self, target: &watch::Sender<Target>, responses: Vec<Leader>) {
+    fn switch_leader(&self, target: &watch::Sender<Target>, mut responses: Vec<Leader>) {
+        responses.retain(|leader| target.borrow().accepts(leader));
         let current = target.borrow().leader.clone();
         let Some(leader) = choose(current.as_ref(), &responses) else { return };
         if current.as_ref().is_none_or(|current| current.term != leader.term || current.url != leader.url) {
@@ -382,7 +425,10 @@ impl Service<Request<Body>> for Transport {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let this = self.clone();
-        let Target { http, base, moved, .. } = this.target.borrow().clone();
+        let Target { http, base, moved, refusal, .. } = this.target.borrow().clone();
+        if let Some(refusal) = refusal {
+            return Box::pin(std::future::ready(Err(refusal.into())));
+        }
         let timer = RequestTimer::start(base.authority().map_or("", |host| host.as_str()), &request);
         let exchange = async move {
             let streams = is_stream(request.uri());

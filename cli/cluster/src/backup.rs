@@ -6,6 +6,7 @@ pub mod backup_file;
 pub mod cluster_keys;
 pub mod location;
 pub mod recovery_key;
+pub mod rehearsal;
 pub mod restore;
 mod s3;
 pub mod sealed;

@@ -17,4 +17,5 @@ pub mod networking;
 pub mod pki;
 pub mod process;
 pub mod status;
+pub mod succession;
 pub mod systemd;

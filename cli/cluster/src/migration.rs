@@ -20,7 +20,7 @@ use crate::backup::backup_file::{BackupFile, Contents, ReadOptions};
 use crate::backup::cluster_keys::{is_cluster_dir, pki_of};
 use crate::backup::location::Location;
 use crate::backup::recovery_key::RecoveryKey;
-use crate::backup::restore::{NewClusterDir, install};
+use crate::backup::restore::{NewClusterDir, Options, install};
 use crate::bootstrap::multi_host::{self, NewCluster, SetupOptions};
 use crate::bootstrap::preflight;
 use crate::flags::networking::NetworkingArgs;
@@ -100,7 +100,8 @@ pub fn import<'a>(import: &'a Import<'a>) -> LocalBoxFuture<'a, Result<Imported>
         for kv in &mut kvs {
             kv.value = keyring.encrypt_initial(kv)?;
         }
-        let (start, summary) = install(backup.with_key_values(kvs), dir, import.name, None).await?;
+        let options = Options { name: import.name, ..Options::default() };
+        let (start, summary) = install(backup.with_key_values(kvs), dir, options).await?;
         created.into_iter().for_each(NewClusterDir::keep);
         Ok(Imported { converted, networking, service_cidrs, start, summary, recovery_key })
     })

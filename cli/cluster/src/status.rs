@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use component_base::health;
+use ctl::masters::agreement::{Progress, STUCK_AFTER, Sample};
 use endpoints::leader::Leader;
 use endpoints::status::Replica;
 use futures::StreamExt;
@@ -28,6 +29,10 @@ use crate::files;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The role of a master that did not respond.
 pub const UNREACHABLE: &str = "Unreachable";
+/// The role of a master that responds, but whose cluster has a successor or waits for its predecessor to stop.
+pub const STANDBY: &str = "Standby";
+/// The pause before the masters are asked again, if they seem to disagree.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of a cluster.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -43,6 +48,9 @@ pub struct Report {
     pub leader_lease: Option<Lease>,
     /// The nodes, if a master listed them.
     pub nodes: Option<Vec<Node>>,
+    /// Why the masters are not one cluster that follows one leader. The verdict's reasons include these.
+    #[serde(skip)]
+    pub disagreements: Vec<String>,
 }
 
 /// The state of one master. What it did not report is left out.
@@ -52,11 +60,14 @@ pub struct MasterReport {
     pub name: String,
     /// The URL of its API server.
     pub address: String,
+    /// The ID of its cluster.
+    #[serde(rename = "clusterID", skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
     /// Its process ID on its host.
     pub pid: Option<u32>,
     /// Whether `/readyz` succeeded.
     pub ready: bool,
-    /// Its Raft role, or [`UNREACHABLE`].
+    /// Its Raft role, [`STANDBY`] or [`UNREACHABLE`].
     pub role: String,
     /// Why it is unreachable or not ready.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,8 +117,8 @@ pub struct Node {
     pub version: Option<String>,
 }
 
-/// Queries the masters, and returns within three seconds whether or not they respond. `cluster_dir` is the directory of
-/// the cluster on this host, if it has one.
+/// Queries the masters, and returns within three seconds whether or not they respond. Confirming that a follower is
+/// stuck takes [`STUCK_AFTER`] more. `cluster_dir` is the directory of the cluster on this host, if it has one.
 pub fn collect<'a>(
     cluster_dir: Option<&'a ClusterDir>,
     masters: &'a Masters,
@@ -147,8 +158,39 @@ pub fn collect<'a>(
             expires_in_milliseconds: lease.expires_in_milliseconds,
         });
         let nodes = nodes.get().map(|nodes| nodes.iter().map(summarize_node).collect());
-        Ok(Report { cluster: masters.cluster.clone(), quorum, members, leader_lease, nodes })
+        let disagreements = find_disagreements(&admin, &members).await;
+        Ok(Report { cluster: masters.cluster.clone(), quorum, members, leader_lease, nodes, disagreements })
     })
+}
+
+/// The masters respond at different instants, so a change of leader or a write can look like a disagreement. They are
+/// asked again until that is settled.
+async fn find_disagreements(admin: &Admin, members: &[MasterReport]) -> Vec<String> {
+    let sample = |member: &MasterReport, role: &str, replica: &Replica| Sample {
+        name: member.name.clone(),
+        cluster: member.cluster_id.clone(),
+        is_leader: role == "Leader",
+        applied_index: replica.applied_index,
+    };
+    let responding = || members.iter().filter(|member| member.replica.is_some());
+    let samples: Vec<Sample> = responding()
+        .filter_map(|member| Some(sample(member, &member.role, member.replica.as_ref()?)))
+        .collect();
+    let (started, mut progress) = (Instant::now(), Progress::default());
+    let mut problems = progress.observe(&samples, Duration::ZERO);
+    let mut is_unsettled = !problems.is_empty() || progress.has_stood_still_since(Duration::ZERO);
+    while is_unsettled {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        let (elapsed, deadline) = (started.elapsed(), Instant::now() + QUERY_TIMEOUT);
+        let queries = responding().map(async |member| {
+            let status = timeout_at(deadline, admin.status(&member.address)).await.ok()?.ok()?;
+            Some(sample(member, &status.role, &status.replica))
+        });
+        let samples: Vec<Sample> = join_all(queries).await.into_iter().flatten().collect();
+        problems = progress.observe(&samples, elapsed);
+        is_unsettled = elapsed < STUCK_AFTER && progress.has_stood_still_since(Duration::ZERO);
+    }
+    problems
 }
 
 fn summarize_node(node: &Value) -> Node {
@@ -175,14 +217,27 @@ async fn query_master(
         // Readiness comes first because it waits for an election in progress.
         let failed_checks = admin.failed_checks(url).await?;
         let backups = admin.post_json(url, BACKUP_STATUS_PATH, &());
-        let (status, leader, version, backups) =
-            tokio::join!(admin.status(url), admin.leader(url), admin.version(url), backups);
+        let (status, leader, version, backups, announcement) = tokio::join!(
+            admin.status(url),
+            admin.leader(url),
+            admin.version(url),
+            backups,
+            admin.announcement(url)
+        );
+        member.cluster_id = announcement.ok().map(|announcement| announcement.cluster.id);
         member.version = version.ok();
         member.backups = backups.ok();
-        anyhow::Ok((failed_checks, status?, leader.ok()))
+        let is_standby = status.is_err() && failed_checks.is_some() && member.cluster_id.is_some();
+        let status = if is_standby { None } else { Some(status?) };
+        anyhow::Ok((failed_checks, status, leader.ok()))
     };
     match timeout_at(deadline, query).await.context("no response in time").flatten() {
-        Ok((failed_checks, status, leader)) => {
+        Ok((failed_checks, None, _)) => {
+            member.role = STANDBY.to_owned();
+            member.error = failed_checks;
+            (member, None)
+        }
+        Ok((failed_checks, Some(status), leader)) => {
             member.ready = failed_checks.is_none();
             member.error = failed_checks;
             member.pid = pid.or(Some(status.pid));

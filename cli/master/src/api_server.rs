@@ -34,6 +34,7 @@ use crate::kubelet_dialer::KubeletDialer;
 use crate::master_tokens::MasterTokens;
 use crate::member_endpoint::RemoveMemberHandler;
 use crate::secrets_encryption::SecretsEncryption;
+use crate::succession::{Lineage, SuccessionHandler};
 
 /// The time that in-flight requests are given to finish after SIGTERM.
 const DRAIN: Duration = Duration::from_secs(2);
@@ -45,6 +46,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) audit: Option<Arc<dyn AuditSink>>,
     pub(crate) identity: &'a Identity,
     pub(crate) health: &'a Health,
+    pub(crate) lineage: Arc<Lineage>,
 }
 
 /// Starts the API server on top of the local store member.
@@ -55,7 +57,7 @@ pub(crate) async fn start_api_server(
     dependencies: Dependencies<'_>,
     limits: apiserver::Limits,
 ) -> Result<ApiServer> {
-    let Dependencies { encryption, backups, audit, identity, health } = dependencies;
+    let Dependencies { encryption, backups, audit, identity, health, lineage } = dependencies;
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
     let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
@@ -99,6 +101,7 @@ pub(crate) async fn start_api_server(
             },
             Extension { path: JOIN_PATH, handler: join },
             Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },
+            Extension { path: cluster::succession::PATH, handler: Arc::new(SuccessionHandler(lineage)) },
             snapshot,
             recovery_key,
             backup_status,

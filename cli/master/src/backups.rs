@@ -72,7 +72,8 @@ impl Backups {
             pki_files: cluster::pki::access_queue(&config.pki),
             is_shared: cluster_dir.cluster().exists() || matches!(dir, Location::S3 { .. }),
             series: Series { dir, cluster: config.cluster_id.clone(), keep: args.backup_retention.into() },
-            interval: args.backup_interval,
+            // A rehearsal's backups would pass for the newest ones of the original cluster.
+            interval: if config.is_rehearsal { Duration::ZERO } else { args.backup_interval },
             downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
             status: watch::Sender::default(),
         }))

@@ -25,10 +25,12 @@ mod master_tokens;
 mod member_endpoint;
 mod node;
 mod readiness;
+mod rehearsal;
 mod runtimes;
 mod secrets_encryption;
 mod server;
 mod standalone;
+mod succession;
 mod virtual_ip;
 
 pub use agents::child::run as run_controllers;

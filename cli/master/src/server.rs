@@ -21,6 +21,7 @@ use cluster::pki::reloading;
 use cluster::{files, process, systemd};
 use component_base::host::Host;
 use component_base::{Health, Tasks};
+use futures::FutureExt;
 use network::Namespace;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use store::{Exit, Store};
@@ -39,7 +40,8 @@ use crate::readiness;
 use crate::runtimes::{Runtimes, tune_process};
 use crate::secrets_encryption::SecretsEncryption;
 use crate::standalone::{self, StandaloneArgs};
-use crate::{agents, api_watchdog, virtual_ip};
+use crate::succession::Lineage;
+use crate::{agents, api_watchdog, rehearsal, virtual_ip};
 
 /// Run a master: create a cluster, join one, or start again on existing data.
 ///
@@ -130,10 +132,11 @@ pub fn run(args: &MasterArgs) -> Result<()> {
     }
     let host = Host::detect();
     let limits = args.limits.resolve(host)?;
-    let (config, is_first_start) = match &args.config {
+    let (config, is_first_start): (MasterConfig, bool) = match &args.config {
         Some(path) => (files::read_json(path)?, false),
         None => args.standalone.prepare()?,
     };
+    let sockets = if config.is_rehearsal { rehearsal::isolate(&config)? } else { Vec::new() };
     tracing::debug!(?host, ?limits, "sized the API server");
     tune_process();
     let runtimes = Runtimes::start(host)?;
@@ -142,7 +145,7 @@ pub fn run(args: &MasterArgs) -> Result<()> {
         .thread_name("api")
         .enable_all()
         .build()?;
-    runtime.block_on(serve(&config, args, limits, &runtimes, is_first_start))
+    runtime.block_on(serve(&config, args, limits, &runtimes, is_first_start, sockets))
 }
 
 /// Waits until this master is a voter of a cluster with a quorum, and then reports to systemd and the operator.
@@ -170,6 +173,7 @@ async fn serve(
     limits: apiserver::Limits,
     runtimes: &Runtimes,
     is_first_start: bool,
+    sockets: Vec<std::net::TcpListener>,
 ) -> Result<()> {
     let health = Health::default();
     // The groups of jobs, in the order in which they stop: the node needs the controllers to shut down its pods, and
@@ -183,6 +187,12 @@ async fn serve(
     // Until here a signal ends the process, even if one of those files hangs.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let lineage = Lineage::load(config)?;
+    tokio::select! {
+        allowed = Box::pin(lineage.wait_until_may_serve()) => allowed?,
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+    }
     let store = tokio::select! {
         started = TokioContext::new(wiped_master_rejoin::start_member(config, &args.timeouts), runtimes.store.handle().clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.
@@ -197,11 +207,15 @@ async fn serve(
         audit,
         identity: &identity,
         health: &health,
+        lineage: lineage.clone(),
     };
     let server = Arc::new(start_api_server(config, &store, dependencies, limits).await?);
     let _cas = follow_cas(server.clone(), &config.pki)?;
     server.publish_flags(args.published_flags.clone());
     server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
+    for socket in sockets {
+        server.listen(tokio::net::TcpListener::from_std(socket)?);
+    }
     virtual_ip::start(config, &server, store.handle(), &last_jobs)?;
     args.standalone.start_node(config, &store.handle(), Loopback::new(&server), &node_jobs)?;
     let etcd = match args.etcd {
@@ -217,6 +231,7 @@ async fn serve(
     backups.start(&jobs)?;
     encryption.start(&jobs)?;
     identity.start(&jobs)?;
+    lineage.start(&jobs)?;
     multi_host::maintain_admin_kubeconfig(&config.pki, store.handle(), &jobs)?;
     {
         let _runtime = runtimes.agents.enter();
@@ -227,13 +242,22 @@ async fn serve(
         let _runtime = runtimes.store.enter();
         api_watchdog::start(config, store.client(), &jobs)?;
     }
+    let mut is_superseded = false;
     let exit = tokio::select! {
-        _ = terminate.recv() => None,
-        _ = interrupt.recv() => None,
-        exit = store.wait() => Some(exit),
-        never = finish_startup(config, args, &store, is_first_start) => match never {},
-        never = readiness::announce(store.handle(), &config.member) => match never {},
-    };
+            _ = terminate.recv() => None,
+            _ = interrupt.recv() => None,
+            () = lineage.superseded() => {
+     is_superseded = true;
+     None
+    }
+            exit = store.wait() => Some(exit),
+            never = finish_startup(config, args, &store, is_first_start) => match never {},
+            never = readiness::announce(store.handle(), &config.member) => match never {},
+        };
+    if is_superseded {
+        // The API and the virtual IP must not outlast the node, which can take 20 s to stop.
+        tokio::join!(server.shutdown(), last_jobs.stop());
+    }
     node_jobs.stop().await;
     jobs.stop().await;
     if let Some(etcd) = etcd {
@@ -242,7 +266,12 @@ async fn serve(
     server.shutdown().await;
     store.shutdown().await;
     last_jobs.stop().await;
+    // A request to stop may have arrived meanwhile, and would not reach the next process.
+    let is_terminated =
+        terminate.recv().now_or_never().is_some() || interrupt.recv().now_or_never().is_some();
     match exit {
+        // Only a process that has never started the store confirms to the successor that it has stopped.
+        None if is_superseded && !is_terminated => Err(process::reexec()),
         None => Ok(()),
         Some(Exit::RestartRequested) => Err(process::reexec()),
         Some(Exit::Failed(reason)) => bail!("the store of {} stopped: {reason}", config.member.name),

@@ -13,7 +13,7 @@ use cluster::bootstrap::join_client::check_servers;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::master_join::{DEFAULT_TTL, Joining};
 use cluster::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions, SharedConfig};
-use cluster::bootstrap::preflight;
+use cluster::bootstrap::{preflight, worker_join};
 use cluster::flags::components::ComponentArgs;
 use cluster::flags::networking::NetworkingArgs;
 use cluster::flags::node::NodeArgs;
@@ -142,6 +142,9 @@ impl StandaloneArgs {
         } else if !self.server.is_empty() {
             process::current_thread_runtime()?.block_on(self.join(&mut options))?;
         }
+        if is_first_start {
+            worker_join::forget_leader_floor(&options.dir.join("worker"))?;
+        }
         let (mut config, notes) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
         notes.messages.iter().for_each(|line| tracing::info!("{line}"));
         notes.recovery_key.map(|key| key.show()).transpose()?;
@@ -186,6 +189,10 @@ impl StandaloneArgs {
         let (dir, name) = (&options.dir, &options.name);
         let joining = Joining::new(dir, name, &self.server, &token)?;
         let found = joining.dry_run().await?;
+        ensure!(
+            !found.cluster.is_rehearsal,
+            "--server is a rehearsal of a restore, which has only one master"
+        );
         preflight::check_clock(Timestamp::now().duration_since(found.time))?;
         let masters = found.cluster.current();
         let address = options
@@ -241,6 +248,11 @@ impl StandaloneArgs {
         }
         let previous = Endpoint::read(&shared)?;
         let endpoint = self.endpoint(previous.clone(), &cluster.networking)?;
+        ensure!(
+            !cluster.is_rehearsal || (endpoint.vip.is_none() && !self.node),
+            "{} is a rehearsal of a restore, which takes no virtual IP and runs no pods; omit --vip and --node",
+            dir.display()
+        );
         if let Some(address) = options.address.or(saved) {
             preflight::check_address(address)?;
             endpoint.vip.map(|vip| preflight::virtual_ip_link(vip, address)).transpose()?;

@@ -11,7 +11,9 @@ use client::Informers;
 use client::tls::{ClientTls, Trust};
 use client::transport::{ConnectConfig, ConnectError, connect, connect_lazy};
 use cluster::bootstrap::join_client::check_servers;
-use cluster::bootstrap::worker_join::{JoinResponse, load_or_join, load_saved, run_dir, saved_name};
+use cluster::bootstrap::worker_join::{
+    JoinResponse, leader_floor, load_or_join, load_saved, run_dir, saved_name,
+};
 use cluster::components::{CloudProvider, Component};
 use cluster::pki::node_cert_rotation::{CertificateRotator, Purpose};
 use cluster::{files, process, systemd};
@@ -29,7 +31,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::WorkerArgs;
-use crate::master_discovery::{discover_masters, servers};
+use crate::master_discovery::{discover_masters, remember_leaders, servers};
 use crate::node_ip::detect_node_ip;
 use crate::policy_gate::PolicyGate;
 use crate::shutdown;
@@ -112,6 +114,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         tls: tls(&certificates.client),
         bearer_token: None,
         follow_leader: true,
+        leader_floor: leader_floor(&args.dir)?,
         user_agent: format!("xebec-worker/{}", env!("CARGO_PKG_VERSION")),
         request_timeout: REQUEST_TIMEOUT,
     };
@@ -173,6 +176,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         () = shutdown::terminated(terminate, shutdown) => None,
         _ = interrupt.recv() => None,
         exited = components.join_next() => exited,
+        () = remember_leaders(&args.dir, &connection, informers.health()) => None,
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),
         () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca, informers.health()) => None,

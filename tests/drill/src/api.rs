@@ -40,6 +40,7 @@ impl Api {
             tls: tls.clone(),
             bearer_token: None,
             follow_leader: false,
+            leader_floor: 0,
             user_agent: "xebec-drill".to_owned(),
             request_timeout: Duration::from_secs(10),
         };

@@ -37,12 +37,7 @@ pub(crate) struct Recording {
 impl Harness<'_> {
     /// Starts a phase, after the user has pressed Enter if the drill is being stepped through.
     pub(crate) async fn phase(&self, text: impl Into<String>) {
-        self.recorder.phase(text);
-        if self.options.step {
-            self.recorder.prompt("press Enter to continue");
-            // The end of the input lets the drill run through.
-            let _ = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await;
-        }
+        self.recorder.phase_or_step(text, self.options.step).await;
     }
 
     pub(crate) async fn record(&self) -> Result<Recording> {

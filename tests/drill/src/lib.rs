@@ -15,11 +15,13 @@
 //! Linking any server code.
 
 pub mod api;
+mod careless_restore;
 mod clock;
 mod cluster;
 mod conflict;
 mod fencing;
 mod harness;
+mod hosts;
 pub mod jepsen;
 mod leases;
 pub mod live;
@@ -86,6 +88,10 @@ pub fn run(options: &Options, print: &Printer) -> Result<Run> {
 }
 
 async fn run_drill(options: &Options, recorder: &Arc<Recorder>) -> Result<()> {
+    if options.drill == Drill::CarelessRestore {
+        ensure!(options.live.is_none(), "this drill is not safe on a live cluster");
+        return Box::pin(careless_restore::run(options, recorder)).await;
+    }
     let cluster = match &options.live {
         Some(masters) => {
             ensure!(options.is_safe(), "this drill is not safe on a live cluster");

@@ -22,6 +22,7 @@ pub enum Drill {
     Disk,
     Member,
     Restore,
+    CarelessRestore,
     RollingRestart,
     Watch,
     Conflict,
@@ -29,7 +30,7 @@ pub enum Drill {
 
 impl Drill {
     /// Every drill, with its name and what it does.
-    pub const ALL: [(Drill, &str, &str); 13] = [
+    pub const ALL: [(Drill, &str, &str); 14] = [
         (Drill::SplitBrain, "split-brain", "cuts off the lease holder and a worker during a rollout"),
         (Drill::Failover, "failover", "kills, stops or cuts off the lease holder (--by)"),
         (Drill::Fencing, "fencing", "pauses the lease holder while its controllers write"),
@@ -40,6 +41,11 @@ impl Drill {
         (Drill::Disk, "disk", "slows down, fills, fails and corrupts a master's disk"),
         (Drill::Member, "member", "wipes each master in turn, which rejoins as a new member"),
         (Drill::Restore, "restore", "takes a backup under load and restores it"),
+        (
+            Drill::CarelessRestore,
+            "careless-restore",
+            "restores on one host, and starts the others with their old data",
+        ),
         (Drill::RollingRestart, "rolling-restart", "restarts each master in turn"),
         (Drill::Watch, "watch", "resumes 60 watches across kills and flapping links"),
         (Drill::Conflict, "conflict", "races 64 writers for one resourceVersion at all masters"),

@@ -69,9 +69,14 @@ impl Recorder {
         self.history().notes.push(Note { at, text, is_phase: true });
     }
 
-    /// Prints a line that is not part of the narration.
-    pub(crate) fn prompt(&self, text: &str) {
-        (self.print)(text);
+    /// Like [`Recorder::phase`], but then waits for Enter if the drill is being stepped through.
+    pub(crate) async fn phase_or_step(&self, text: impl Into<String>, is_stepped: bool) {
+        self.phase(text);
+        if is_stepped {
+            (self.print)("press Enter to continue");
+            // The end of the input lets the drill run through.
+            let _ = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await;
+        }
     }
 
     /// Records the verdict on a rule that only the running system can be asked about.

@@ -250,6 +250,7 @@ impl Cluster {
             tls: self.admin_tls()?,
             bearer_token: None,
             follow_leader,
+            leader_floor: 0,
             user_agent: "xebec-e2e".to_owned(),
             request_timeout: REQUEST_TIMEOUT,
         })

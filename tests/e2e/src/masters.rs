@@ -105,6 +105,12 @@ impl Masters {
         Ok(())
     }
 
+    /// Starts `xebec` on a host in addition to the host's own process.
+    pub fn spawn_beside(&self, host: usize, args: &[&str]) -> Result<ChildGuard> {
+        let mut command = self.command(host, &binary()?.canonicalize()?, args);
+        Ok(ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?))
+    }
+
     /// Starts a master of the binary under test and waits until it is ready.
     pub fn start(&mut self, host: usize, flags: &[&str]) -> Result<()> {
         self.spawn(host, &binary()?, "master", flags)?;

@@ -23,12 +23,24 @@ use crate::bootstrap::restore::{restore_local_cluster, restore_standalone_master
 use crate::bootstrap::{local_provisioning, master_join};
 use crate::files;
 use crate::pki::encryption_keys;
+use crate::succession::record;
+
+/// The operator's choices for a restore.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options<'a> {
+    /// The standalone master that this host is, if the directory does not say.
+    pub name: Option<&'a str>,
+    /// The amount to add to the revision, which by default becomes the time in microseconds.
+    pub bump_revision: Option<u64>,
+    /// The names of former standalone masters that can never run again.
+    pub lost: &'a [String],
+}
 
 /// Returns the amount to add to `revision`, so that no earlier cluster has issued the result.
 ///
 /// A fixed amount would repeat revisions when a backup is restored twice onto empty hosts, where nothing records the
 /// first time. The clock does: in microseconds it outruns any store, and stays below 2^53 for two centuries.
-fn revision_bump(revision: Revision, now: SystemTime) -> u64 {
+pub(crate) fn revision_bump(revision: Revision, now: SystemTime) -> u64 {
     let elapsed = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let microseconds = u64::try_from(elapsed.as_micros()).unwrap_or_default();
     microseconds.checked_sub(revision.0).filter(|bump| *bump > 0).unwrap_or(REVISION_BUMP)
@@ -49,13 +61,21 @@ fn infer_name(dir: &Path) -> Result<String> {
 }
 
 /// Replaces the data of the stopped masters in `dir`, and returns the revision at which the cluster starts and any
-/// lines for the operator. `name` selects a standalone master, and `bump` overrides [`revision_bump`].
+/// lines for the operator.
 pub(crate) async fn install(
     mut backup: Backup,
     dir: &Path,
-    name: Option<&str>,
-    bump: Option<u64>,
+    options: Options<'_>,
 ) -> Result<(Revision, String)> {
+    let Options { name, bump_revision: bump, lost } = options;
+    let is_local = ClusterDir::new(dir)?.cluster().exists();
+    ensure!(
+        !is_local || lost.is_empty(),
+        "--lost does not apply to `xebec up`, whose masters are all restored"
+    );
+    if !is_local {
+        backup.advance_to(record::latest_start(dir)?);
+    }
     let existing = data_dirs(dir)?;
     for (_, data_dir) in &existing {
         // An unreadable directory may be the reason for the restore.
@@ -65,7 +85,7 @@ pub(crate) async fn install(
     }
     let state =
         backup.restore(bump.unwrap_or_else(|| revision_bump(backup.revision(), SystemTime::now())))?;
-    if ClusterDir::new(dir)?.cluster().exists() {
+    if is_local {
         restore_local_cluster(&state, dir).await?;
         return Ok((state.revision(), String::new()));
     }
@@ -74,7 +94,7 @@ pub(crate) async fn install(
         ensure!(owner == name, "{} belongs to {owner}, not to {name}; omit --name", dir.display());
     }
     let name = owner.or(name.map(str::to_owned)).map_or_else(|| infer_name(dir), Ok)?;
-    let summary = restore_standalone_master(&state, dir, &name).await?;
+    let summary = restore_standalone_master(&state, dir, &name, lost).await?;
     record_owner(dir, &name)?;
     Ok((state.revision(), summary + "\n"))
 }
@@ -127,8 +147,7 @@ pub fn restore_cluster<'a>(
     dir: &'a Path,
     keys: Option<ClusterKeys>,
     key_id: Option<String>,
-    name: Option<&'a str>,
-    bump_revision: Option<u64>,
+    options: Options<'a>,
 ) -> LocalBoxFuture<'a, Result<(Revision, String)>> {
     Box::pin(async move {
         // A master token works once, and may have been used since the backup.
@@ -174,7 +193,7 @@ pub fn restore_cluster<'a>(
             )
         })?;
         missing.into_iter().try_for_each(|root| encryption_keys::add(&pki, root))?;
-        let installed = install(backup, dir, name, bump_revision).await?;
+        let installed = install(backup, dir, options).await?;
         created.into_iter().for_each(NewClusterDir::keep);
         if ClusterDir::new(dir)?.cluster().exists() {
             cluster_dirs::record(dir);

@@ -54,6 +54,7 @@ fn master_config(cluster_dir: &ClusterDir, cluster: &Cluster, master: &Master) -
         pki: cluster_dir.pki(),
         networking: cluster.networking.clone(),
         components: cluster.components(),
+        is_rehearsal: false,
         tls_sans: endpoint(cluster).names(),
         virtual_ip: cluster
             .redirected_ip()

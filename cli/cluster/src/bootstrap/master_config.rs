@@ -36,6 +36,9 @@ pub struct MasterConfig {
     pub virtual_ip: Option<VirtualIp>,
     /// The built-in components that the cluster uses.
     pub components: Components,
+    /// Whether the cluster is a rehearsal of a restore, which must contact nobody. One of `xebec up` never is.
+    #[serde(skip)]
+    pub is_rehearsal: bool,
 }
 
 /// An address at which clients reach the holder of the leader lease.

@@ -30,6 +30,7 @@ use crate::pki::cluster_cas::{
     ADMIN_RENEWAL_INTERVAL, ClusterCas, MasterNames, issue_master_certificates, renew_admin,
     write_admin_kubeconfig,
 };
+use crate::succession::{Generation, Pending, Succession};
 
 /// The interval at which the saved list of masters is compared with the Raft membership.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -107,6 +108,12 @@ pub struct SharedConfig {
     /// The cluster's CIDRs and DNS domain.
     #[serde(flatten)]
     pub networking: Networking,
+    /// The clusters that this one supersedes, if a restore or a recovery made it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succession: Option<Succession>,
+    /// Whether `xebec snapshot restore --rehearsal` made it.
+    #[serde(rename = "rehearsal", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rehearsal: bool,
 }
 
 impl SharedConfig {
@@ -124,7 +131,28 @@ impl SharedConfig {
             "--masters must list at most 7 masters, because larger clusters slow down every write; 3 or 5 is \
              recommended"
         );
-        Ok(SharedConfig { id, masters: by_name, current: BTreeMap::new(), networking: networking.clone() })
+        Ok(SharedConfig {
+            id,
+            masters: by_name,
+            current: BTreeMap::new(),
+            networking: networking.clone(),
+            succession: None,
+            is_rehearsal: false,
+        })
+    }
+
+    /// Returns the cluster's place in its line of restores and recoveries.
+    pub fn generation(&self) -> Generation {
+        let (origin, start_revision) = match &self.succession {
+            Some(succession) => (succession.origin.clone(), succession.start_revision),
+            None => (self.id.clone(), 0),
+        };
+        Generation { id: self.id.clone(), origin, start_revision }
+    }
+
+    /// Returns what the cluster waits for, if it was restored or recovered and has not served yet.
+    pub fn pending(&self) -> Option<&Pending> {
+        self.succession.as_ref()?.pending.as_ref()
     }
 
     /// Reads `cluster.json` from the shared directory.
@@ -236,6 +264,7 @@ impl SharedConfig {
             tls_sans: endpoint.names(),
             virtual_ip: endpoint.vip.map(VirtualIp::OnLink),
             components: endpoint.components.clone(),
+            is_rehearsal: self.is_rehearsal,
         })
     }
 
@@ -328,10 +357,19 @@ pub(crate) fn masters_of(dir: &Path, name: &str) -> Result<(BTreeMap<String, Ipv
 }
 
 /// Rewrites the shared configuration for a recovered cluster with a new ID and `survivor` as its only master.
-pub(crate) fn reset_to_survivor(dir: &Path, id: &str, survivor: &Member) -> Result<()> {
+pub(crate) fn reset_to_survivor(
+    dir: &Path,
+    id: &str,
+    survivor: &Member,
+    succession: Succession,
+) -> Result<()> {
     let shared = shared_dir(dir);
-    let shared_config =
-        SharedConfig { id: id.to_owned(), current: addresses([survivor]), ..SharedConfig::read(&shared)? };
+    let shared_config = SharedConfig {
+        id: id.to_owned(),
+        current: addresses([survivor]),
+        succession: Some(succession),
+        ..SharedConfig::read(&shared)?
+    };
     files::write_json(&config_file(&shared), &shared_config)
 }
 

@@ -2,18 +2,21 @@
 //! this module replaces the data of the masters on this host with its state.
 
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::LocalBoxFuture;
-use store::backup::RestoredState;
+use store::backup::{REVISION_BUMP, RestoredState};
 use store::recovery::{self, Inspection, Plan, Survivor};
 use store::{Member, Revision};
 
+use crate::backup::restore::revision_bump;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
 use crate::files;
+use crate::succession::record;
 
 /// The operator's choices for a recovery.
 pub struct Options<'a> {
@@ -21,8 +24,8 @@ pub struct Options<'a> {
     pub dir: Option<&'a Path>,
     /// The names or hexadecimal IDs of the members that are permanently lost.
     pub lost: &'a [String],
-    /// The amount to add to the revision.
-    pub bump_revision: u64,
+    /// The amount to add to the revision. By default a standalone master's revision becomes the time, as in a restore.
+    pub bump_revision: Option<u64>,
 }
 
 /// The stopped members on this host. Their data directories stay locked until this is dropped.
@@ -81,7 +84,15 @@ impl LocalSurvivors {
                 best.name()
             );
             let (data_dir, chosen) = local.swap_remove(plan.best);
-            let state = chosen.state.latest().restore(options.bump_revision)?;
+            let data_dir = std::path::absolute(data_dir)?;
+            let (mut backup, mut bump) = (chosen.state.latest(), REVISION_BUMP);
+            if let Some(dir) = multi_host::dir_of(&data_dir) {
+                // Workers that have seen a restore follow only a cluster with a later revision.
+                backup.advance_to(record::latest_start(dir)?);
+                bump = revision_bump(backup.revision(), SystemTime::now());
+            }
+            let state = backup.restore(options.bump_revision.unwrap_or(bump))?;
+            drop(backup);
             let summary = match options.dir {
                 Some(dir) if ClusterDir::new(dir)?.cluster().exists() => {
                     // Release the locks, because the restore locks every data directory itself.
@@ -89,7 +100,7 @@ impl LocalSurvivors {
                     restore::restore_local_cluster(&state, dir).await?;
                     format!("recovered all masters at revision {}; start the cluster", state.revision())
                 }
-                _ => recover_member(&data_dir, chosen, &state).await?,
+                _ => recover_member(&data_dir, chosen, &state, plan).await?,
             };
             Ok((state.revision(), summary))
         })
@@ -116,9 +127,14 @@ fn check_lost(plan: &Plan, named: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Makes the chosen survivor the only member of a new cluster and returns the next steps.
-async fn recover_member(data_dir: &Path, chosen: Inspection, state: &RestoredState) -> Result<String> {
-    let data_dir = std::path::absolute(data_dir)?;
+/// Makes the chosen survivor, whose absolute path is `data_dir`, the only member of a new cluster. Returns the next
+/// steps.
+async fn recover_member(
+    data_dir: &Path,
+    chosen: Inspection,
+    state: &RestoredState,
+    plan: &Plan,
+) -> Result<String> {
     ensure!(
         files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).is_err(),
         "{} belongs to a master of `xebec up`; use --dir with the cluster directory",
@@ -128,13 +144,18 @@ async fn recover_member(data_dir: &Path, chosen: Inspection, state: &RestoredSta
     let member = survivor.members.iter().find(|member| member.id == survivor.member);
     let member =
         member.with_context(|| format!("{} is no longer a member of its cluster", survivor.name()))?;
-    let summary = force_new_cluster(&data_dir, member, state).await?;
-    let Some(dir) = multi_host::dir_of(&data_dir) else {
+    let Some(dir) = multi_host::dir_of(data_dir) else {
+        let summary = force_new_cluster(data_dir, member, state, None).await?;
         return Ok(format!(
             "{summary}; start it with its previous flags, then add the other members with empty data directories \
              (member add, --initial-cluster-state existing)"
         ));
     };
-    let others = survivor.members.iter().filter(|member| member.id != survivor.member);
-    Ok(format!("{summary}; start it as before\n{}", next_steps(dir, others.map(display_name))))
+    let mut succession = record::plan(dir, record::voters_of(survivor), &[], state.revision())?;
+    if let Some(pending) = &mut succession.pending {
+        pending.stopped.extend(multi_host::addresses(plan.lost.iter().chain([member])).into_values());
+    }
+    let steps = next_steps(dir, member, &succession);
+    let summary = force_new_cluster(data_dir, member, state, Some(succession)).await?;
+    Ok(format!("{summary}; start it as before\n{steps}"))
 }

@@ -1,6 +1,7 @@
 //! Replaces masters' data directories with a restored state, for `xebec snapshot restore` and `xebec
 //! recover`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
@@ -14,6 +15,7 @@ use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::files;
 use crate::networking::PEER_PORT;
+use crate::succession::{Succession, record};
 
 /// Returns a member's name, or its ID in hexadecimal if it has none.
 pub fn display_name(member: &Member) -> String {
@@ -21,18 +23,23 @@ pub fn display_name(member: &Member) -> String {
 }
 
 /// Replaces the absolute path `data_dir` with a new cluster that has `member` as its only member, and renames the
-/// old directory. Returns a summary for the operator.
+/// old directory. `succession` is for a standalone master, as opposed to a member of `xebec store`. Returns a summary
+/// for the operator.
 pub(crate) async fn force_new_cluster(
     data_dir: &Path,
     member: &Member,
     state: &RestoredState,
+    succession: Option<Succession>,
 ) -> Result<String> {
-    let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+    let mut time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
     let sibling = |suffix: &str| {
         let mut name = data_dir.file_name().unwrap_or_default().to_owned();
         name.push(suffix);
         data_dir.with_file_name(name)
     };
+    while sibling(&format!(".before-{time}")).exists() {
+        time += 1;
+    }
     let rename = |from: &Path, to: &Path| {
         fs::rename(from, to)
             .with_context(|| format!("failed to rename {} to {}", from.display(), to.display()))
@@ -42,9 +49,9 @@ pub(crate) async fn force_new_cluster(
         fs::remove_dir_all(&staged).with_context(|| format!("failed to remove {}", staged.display()))?;
     }
     let cluster_id = state.force_new_cluster(&staged, member).await?;
-    if let Some(dir) = multi_host::dir_of(data_dir) {
+    if let Some((dir, succession)) = multi_host::dir_of(data_dir).zip(succession) {
         // Update the configuration before the data, so that an interrupted run can be repeated.
-        multi_host::reset_to_survivor(dir, &cluster_id, member)?;
+        multi_host::reset_to_survivor(dir, &cluster_id, member, succession)?;
     }
     let mut moved = String::new();
     if data_dir.exists() {
@@ -60,16 +67,29 @@ pub(crate) async fn force_new_cluster(
     ))
 }
 
-/// Returns instructions for adding masters to the recovered cluster in `dir`. `others` are the names that it lost.
-pub(crate) fn next_steps(dir: &Path, others: impl IntoIterator<Item = String>) -> String {
+/// Returns instructions for starting `master` in `dir` as the only one of a new cluster, and for adding others.
+pub(crate) fn next_steps(dir: &Path, master: &Member, succession: &Succession) -> String {
+    let own = multi_host::addresses([master]);
+    let mut steps = String::new();
+    let mut pending = succession.pending.clone().unwrap_or_default();
+    pending.stopped.extend(own.values());
+    let awaited = pending.awaited();
+    if !awaited.is_empty() {
+        steps += &format!(
+            "it serves once a majority of the masters of cluster {} has stopped for good; {}\n",
+            succession.supersedes,
+            record::how_to_proceed(dir, &awaited)
+        );
+    }
     let command = format!("xebec token create --master --print-join-command --dir {}", dir.display());
-    let others: Vec<String> = others.into_iter().collect();
-    let mut steps = format!(
+    let others: BTreeSet<&str> = pending.voters.iter().flatten().map(|voter| voter.name.as_str()).collect();
+    let others: Vec<&str> = others.into_iter().filter(|name| *name != master.name).collect();
+    steps += &format!(
         "to add a master, run this here and the command that it prints on the other host:\n  {command}"
     );
     if !others.is_empty() {
         steps += &format!(
-            "\nbefore {} can join again, stop each, delete `cluster` and `master` in its --dir, and delete its Node if \
+            "\nbefore {} can join again, stop each, move `cluster` and `master` out of its --dir, and delete its Node if \
              it has one",
             others.join(", ")
         );
@@ -115,11 +135,13 @@ pub(crate) async fn restore_local_cluster(state: &RestoredState, dir: &Path) -> 
     files::write_json(&cluster_dir.cluster(), &cluster)
 }
 
-/// Makes a stopped standalone master the only member of a new cluster. Returns instructions for the operator.
+/// Makes a stopped standalone master the only member of a new cluster. `lost` names former voters that it need not
+/// wait for. Returns instructions for the operator.
 pub(crate) async fn restore_standalone_master(
     state: &RestoredState,
     dir: &Path,
     name: &str,
+    lost: &[String],
 ) -> Result<String> {
     let dir = std::path::absolute(dir)?;
     let shared = multi_host::shared_dir(&dir);
@@ -132,16 +154,24 @@ pub(crate) async fn restore_standalone_master(
     let (mut others, master) = multi_host::masters_of(&dir, name)?;
     let data_dir = multi_host::data_dir(&dir);
     // Held until the directory has been replaced. A freshly installed host has no data directory.
-    let lock = data_dir.exists().then(|| DataDirLock::acquire(&data_dir)).transpose();
-    let lock = lock.with_context(|| format!("{} is running; stop it first", master.name))?;
+    let lock = || {
+        let lock = data_dir.exists().then(|| DataDirLock::acquire(&data_dir)).transpose();
+        lock.with_context(|| format!("{} is running; stop it first", master.name))
+    };
+    // Reading the voters takes the lock itself.
+    drop(lock()?);
+    let voters = record::read_voters(&dir).await?;
+    let lock = lock()?;
+    let succession = record::plan(&dir, voters, lost, state.revision())?;
     others.remove(&master.name);
     for (other, address) in &others {
         ensure!(
             !recovery::is_listening(&format!("{address}:{PEER_PORT}")).await,
-            "{other} is still running at {address}; stop all masters first to avoid a split brain"
+            "{other} is still running at {address}; stop all masters first, or try the backup with --rehearsal"
         );
     }
-    let summary = force_new_cluster(&data_dir, &master, state).await?;
+    let steps = next_steps(&dir, &master, &succession);
+    let summary = force_new_cluster(&data_dir, &master, state, Some(succession)).await?;
     drop(lock);
-    Ok(format!("{summary}; start it as before\n{}", next_steps(&dir, others.into_keys())))
+    Ok(format!("{summary}; start it as before\n{steps}"))
 }

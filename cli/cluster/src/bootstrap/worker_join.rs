@@ -22,6 +22,8 @@ use crate::files;
 use crate::pki::node_cert_rotation::NodeCertificates;
 use crate::pki::x509::{self, CertKeyPair, Subject};
 
+const LEADER_FLOOR_FILE: &str = "leader-floor";
+
 /// The body of a join request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -92,6 +94,7 @@ pub async fn load_or_join(
         return Ok((response, certificates));
     }
     let (response, pair) = join(servers, &token()?, name).await?;
+    forget_leader_floor(dir)?;
     let certificates = save(dir, &response, &pair)?;
     Ok((response, certificates))
 }
@@ -101,6 +104,23 @@ pub fn save(dir: &Path, response: &JoinResponse, pair: &CertKeyPair) -> Result<N
     let certificates = NodeCertificates::joined(dir, pair)?;
     files::write_json(&dir.join("cluster.json"), response)?;
     Ok(certificates)
+}
+
+/// Returns the revision at which the latest leader that the worker in `dir` has followed began its term, or 0 if it has
+/// followed none. A leader below it belongs to a superseded cluster.
+pub fn leader_floor(dir: &Path) -> Result<u64> {
+    let path = dir.join(LEADER_FLOOR_FILE);
+    if path.exists() { files::read_json(&path) } else { Ok(0) }
+}
+
+/// Saves what [`leader_floor`] returns.
+pub fn save_leader_floor(dir: &Path, revision: u64) -> Result<()> {
+    files::write_json(&dir.join(LEADER_FLOOR_FILE), &revision)
+}
+
+/// Resets [`leader_floor`] for a worker that joins anew, because the cluster may be an unrelated one.
+pub fn forget_leader_floor(dir: &Path) -> Result<()> {
+    if dir.join(LEADER_FLOOR_FILE).exists() { save_leader_floor(dir, 0) } else { Ok(()) }
 }
 
 /// Returns the name under which the worker in `dir` has joined.

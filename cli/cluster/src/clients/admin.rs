@@ -23,6 +23,7 @@ use crate::bootstrap::multi_host::{self, SharedConfig};
 use crate::bootstrap::worker_join::is_ready;
 use crate::files;
 use crate::pki::x509;
+use crate::succession::{self, Announcement};
 
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 const POLL: Duration = Duration::from_millis(50);
@@ -207,6 +208,13 @@ impl Admin {
     /// Returns the status of the master at `url` and of its store member.
     pub async fn status(&self, url: &str) -> Result<Status> {
         let (status, body) = self.send(get(&url.parse()?, STATUS_PATH)?).await?;
+        ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    /// Returns which cluster the master at `url` belongs to. One that must not serve responds too.
+    pub async fn announcement(&self, url: &str) -> Result<Announcement> {
+        let (status, body) = self.send(get(&url.parse()?, succession::PATH)?).await?;
         ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
         Ok(serde_json::from_slice(&body)?)
     }

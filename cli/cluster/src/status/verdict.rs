@@ -2,7 +2,7 @@
 
 use component_base::Impact;
 
-use crate::status::{MasterReport, Report, UNREACHABLE};
+use crate::status::{MasterReport, Report, STANDBY, UNREACHABLE};
 
 /// The health of a cluster. The discriminant is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,8 +28,13 @@ impl Verdict {
 
 /// Returns the verdict and the reasons for it.
 pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
-    let mut reasons: Vec<String> = report.members.iter().filter_map(master_problem).collect();
+    let mut reasons = report.disagreements.clone();
+    reasons.extend(report.members.iter().filter_map(master_problem));
     reasons.extend(task_problems(&report.members, &[Impact::Degraded, Impact::Unready]));
+    if !report.quorum && report.members.iter().any(|member| member.role == STANDBY) {
+        // Such a master has given its own remedy, and a recovery would supersede the restored cluster.
+        return (Verdict::NoQuorum, reasons);
+    }
     if !report.quorum {
         reasons.push(
             "to restore the quorum, start the stopped masters or repair the network between them; if most \
@@ -159,6 +164,7 @@ mod tests {
             members: vec![master("a", "Leader"), follower],
             leader_lease: Some(Lease::default()),
             nodes: node(true),
+            disagreements: Vec::new(),
         };
         assert_eq!(judge(&healthy), (Verdict::Healthy, Vec::new()));
         let check = |fault: fn(&mut Report), reason: &str| {
@@ -174,6 +180,7 @@ mod tests {
             |report| report.members[1].tasks[0] = failing_task("audit-log", Impact::Degraded),
             "task audit-log on b",
         );
+        check(|report| report.disagreements.push("b is stuck".to_owned()), "b is stuck");
         check(|report| report.leader_lease = None, "no reachable master holds");
         check(|report| report.nodes = node(false), "node n is not ready");
         check(|report| report.nodes = None, "the nodes could not be listed");

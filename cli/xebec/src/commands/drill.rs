@@ -43,7 +43,7 @@ pub(crate) struct Run {
     /// Number of times to repeat the drill's faults on the same cluster.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Keep repeating the faults for at least this many seconds (not for fencing, restore and conflict).
+    /// Keep repeating the faults for at least this many seconds (not for fencing, conflict and the restores).
     #[arg(long, default_value_t = 0)]
     seconds: u32,
     /// How the failover drill removes the lease holder [default: kill; with --live, transfer,cut].
@@ -160,9 +160,10 @@ fn drill(run: &Run) -> Result<Verdict> {
     }
     ensure!([3, 5].contains(&run.masters), "--masters must be 3 or 5");
     ensure!(run.by.is_empty() || run.name == Drill::Failover, "--by applies only to the failover drill");
-    let is_timed = !matches!(run.name, Drill::Fencing | Drill::Restore | Drill::Conflict);
+    let is_restore = matches!(run.name, Drill::Restore | Drill::CarelessRestore);
+    let is_timed = !is_restore && !matches!(run.name, Drill::Fencing | Drill::Conflict);
     ensure!(run.seconds == 0 || is_timed, "--seconds does not apply to this drill; use --runs or --seeds");
-    ensure!(run.runs == 1 || run.name != Drill::Restore, "--runs does not apply to this drill; use --seeds");
+    ensure!(run.runs == 1 || !is_restore, "--runs does not apply to this drill; use --seeds");
     let default: &[By] = if run.live { &[By::Transfer, By::Cut] } else { &[By::Kill] };
     let by = if run.by.is_empty() { default } else { run.by.as_slice() }.iter().map(|by| match by {
         By::Kill => Nemesis::Kill,

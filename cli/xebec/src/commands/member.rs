@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use cluster::bootstrap::multi_host::{SharedConfig, shared_dir};
 use cluster::clients::members;
 use cluster::process::current_thread_runtime;
+use cluster::succession::{self, record};
 use serde_json::json;
 
 use crate::flags::cluster::ClusterArgs;
@@ -24,6 +25,7 @@ use crate::output::table;
 pub(crate) enum MemberCommand {
     List(List),
     Remove(Remove),
+    DeclareLost(DeclareLost),
 }
 
 /// List the masters.
@@ -42,6 +44,22 @@ pub(crate) struct Remove {
     name: String,
     #[command(flatten)]
     cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// Let a restored master serve without waiting for former masters that can never run again.
+///
+/// Run this on the restored master. Former masters that run after all, where it cannot reach them, form a second
+/// cluster until it can.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DeclareLost {
+    /// Names of the former masters.
+    #[arg(required = true)]
+    names: Vec<String>,
+    /// Directory of the restored master [default: /var/lib/xebec].
+    #[arg(long)]
+    dir: Option<PathBuf>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -76,6 +94,14 @@ pub(crate) fn run(command: &MemberCommand) -> Result<()> {
                  `master` in its --dir"
             );
             output.print(&json!({"removed": name}), &text)
+        }
+        MemberCommand::DeclareLost(DeclareLost { names, dir, output }) => {
+            let awaited = record::declare_lost(&dir.clone().unwrap_or_else(ctl::cluster_dirs::host), names)?;
+            let mut text = format!("{} declared lost", names.join(", "));
+            if !awaited.is_empty() {
+                text += &format!("; a majority needs more of {}", succession::list(&awaited));
+            }
+            output.print(&json!({"lost": names, "awaited": awaited}), &text)
         }
     }
 }

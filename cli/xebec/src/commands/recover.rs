@@ -15,7 +15,6 @@ use cluster::bootstrap::restore::display_name;
 use cluster::files;
 use ctl::terminal::Escaping;
 use serde_json::json;
-use store::backup::REVISION_BUMP;
 use store::recovery::{self, Survivor};
 
 use crate::output::format::{OutputArgs, Structured};
@@ -49,9 +48,10 @@ pub(crate) struct Recover {
     /// a survivor.
     #[arg(long, conflicts_with = "plan")]
     lost: Vec<String>,
-    /// Amount to add to the revision. It must exceed the number of writes that only the lost members had.
-    #[arg(long, default_value_t = REVISION_BUMP)]
-    bump_revision: u64,
+    /// Amount to add to the revision. It must exceed the number of writes that only the lost members had [default:
+    /// 1000000000; a standalone master's revision becomes the time in microseconds].
+    #[arg(long)]
+    bump_revision: Option<u64>,
     /// Print the result in a machine-readable format, and the rest to standard error.
     #[arg(short = 'o', long)]
     format: Option<Structured>,

@@ -118,7 +118,8 @@ fn lose_and_restore(masters: &mut Masters) -> Result<()> {
     }
     let earlier = last_number(&restore(&manual, &["--dir", &first, "--recovery-key", &new_key])?.ok()?)?;
     fs::remove_dir_all(&first)?;
-    let start = last_number(&restore(&backups, &["--dir", &first, "--recovery-key", &key])?.ok()?)?;
+    let flags = ["--dir", &first, "--recovery-key", &key, "--lost", "b,c"];
+    let start = last_number(&restore(&backups, &flags)?.ok()?)?;
     ensure!(start > earlier, "revisions from {earlier} were reused");
 
     masters.start(0, &[])?;
@@ -128,6 +129,8 @@ fn lose_and_restore(masters: &mut Masters) -> Result<()> {
         let renewed: u64 =
             api.get(NODE_LEASE)?["metadata"]["resourceVersion"].as_str().unwrap_or_default().parse()?;
         ensure!(renewed > start, "{}", masters.log(WORKER));
+        let floor: u64 = fs::read_to_string(masters.dir(WORKER).join("leader-floor"))?.trim().parse()?;
+        ensure!(floor >= start, "after a restart, the worker would follow a leader from revision {floor}");
         Ok(())
     })?;
 

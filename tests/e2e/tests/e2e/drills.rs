@@ -13,6 +13,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::jepsen", run: jepsen },
     Scenario { name: "drills::failover", run: failover },
     Scenario { name: "drills::live", run: live },
+    Scenario {
+        name: "drills::careless_restore",
+        run: || drill(&["careless-restore", "--seeds", &runs(1, 10)]),
+    },
     Scenario { name: "drills::fencing", run: || drill(&["fencing", "--seed", "2", "--runs", &runs(1, 20)]) },
 ];
 

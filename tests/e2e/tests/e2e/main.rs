@@ -36,6 +36,7 @@ mod startup_errors;
 mod store_faults;
 mod store_soak;
 mod stress;
+mod succession;
 mod tenants;
 mod up_options;
 mod upgrade;
@@ -63,6 +64,7 @@ fn main() -> ExitCode {
         Group::new(api::SCENARIOS),
         Group::new(membership::SCENARIOS),
         Group::new(disaster::SCENARIOS),
+        Group::new(succession::SCENARIOS),
         Group::new(multi_host::SCENARIOS),
         Group::new(backups::SCENARIOS),
         Group::new(migration::SCENARIOS),
@@ -91,6 +93,7 @@ fn main() -> ExitCode {
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(succession::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(upgrade::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::GUEST_SCENARIOS).only_if(std::env::var_os("DISPOSABLE_HOST").is_some()),
     ];

@@ -284,7 +284,7 @@ fn restore_backup(
     let rejected = xebec(&["snapshot", "restore", &file, "--dir", &first])?.rejected()?;
     ensure!(rejected.contains("master-2 is still running"), "{rejected}");
     drop(other_runs);
-    let output = xebec(&["snapshot", "restore", &file, "--dir", &first])?.ok()?;
+    let output = xebec(&["snapshot", "restore", &file, "--dir", &first, "--lost", "master-2"])?.ok()?;
     ensure!(output.contains("xebec token create --master") && output.contains("master-2"), "{output}");
     fs::remove_dir_all(dir.join("master-2"))?;
     let mut running = vec![master(dir, "master-1", &hosts[0], &[])?];

@@ -10,13 +10,14 @@ use endpoints::status::Status;
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::api::{Api, items};
 use crate::discovery::Resource;
 use crate::error::status;
 use crate::feed::{self, Feed};
-use crate::masters::{self, Masters};
+use crate::masters::agreement::{Progress, Sample};
+use crate::masters::{self, Masters, SUCCESSION_PATH};
 use crate::point_in_time::PointInTime;
 use crate::printers::{diff, title};
 
@@ -34,6 +35,8 @@ pub(super) struct Cluster {
     masters: RefCell<BTreeMap<String, Option<Api>>>,
     /// The client through which objects are read.
     reader: RefCell<Api>,
+    progress: RefCell<Progress>,
+    started: Instant,
 }
 
 impl Cluster {
@@ -42,6 +45,8 @@ impl Cluster {
             reader: RefCell::new(found.api.clone()),
             entry: found.api,
             masters: RefCell::default(),
+            progress: RefCell::default(),
+            started: Instant::now(),
         };
         cluster.set_members(found.urls);
         cluster
@@ -77,10 +82,21 @@ impl Cluster {
         let probes = join_all(masters.values().map(|api| probe(api.as_ref()))).await;
         let mut members = Vec::new();
         let mut reachable = Vec::new();
+        let (mut samples, mut problems) = (Vec::new(), Vec::new());
         for ((name, api), outcome) in masters.iter().zip(probes) {
             let mut member = match outcome {
                 Ok(probe) => {
                     let member = json!(probe);
+                    samples.push(Sample {
+                        name: name.clone(),
+                        cluster: probe.cluster.clone(),
+                        is_leader: probe.status.role == "Leader",
+                        applied_index: probe.status.replica.applied_index,
+                    });
+                    // After a restore, the former masters are not members, so only this task sees them.
+                    let succession = probe.status.tasks.iter().filter(|task| task.name == "succession");
+                    problems
+                        .extend(succession.filter_map(|task| Some(task.problem.as_ref()?.reason.clone())));
                     reachable.push((api, probe));
                     member
                 }
@@ -95,12 +111,16 @@ impl Cluster {
         });
         let reader = best.and_then(|(api, _)| api.as_ref());
         self.reader.replace(reader.unwrap_or(&self.entry).clone());
+        let disagreements = self.progress.borrow_mut().observe(&samples, self.started.elapsed());
+        // The membership of one side would hide the other.
         if let Some((_, probe)) = best
+            && disagreements.is_empty()
             && !probe.status.members.is_empty()
         {
             self.set_members(masters::members(&probe.status));
         }
-        json!({"members": members, "lease": best.and_then(|(_, probe)| probe.own_lease())})
+        problems.extend(disagreements);
+        json!({"members": members, "problems": problems, "lease": best.and_then(|(_, probe)| probe.own_lease())})
     }
 }
 
@@ -110,6 +130,8 @@ struct Probe {
     #[serde(flatten)]
     status: Status,
     lease: Option<Leader>,
+    /// Its cluster ID, if it has the endpoint and the user may read that.
+    cluster: Option<String>,
 }
 
 impl Probe {
@@ -124,7 +146,9 @@ async fn probe(api: Option<&Api>) -> Result<Probe> {
     let both = async {
         let status = masters::get_status(api).await?;
         let lease = api.get(LEADER_PATH).await.ok().map(serde_json::from_value).transpose()?;
-        anyhow::Ok(Probe { status, lease })
+        let announcement = api.get(SUCCESSION_PATH).await.unwrap_or_default();
+        let cluster = announcement["cluster"]["id"].as_str().map(str::to_owned);
+        anyhow::Ok(Probe { status, lease, cluster })
     };
     timeout(PROBE_TIMEOUT, both).await.map_err(|_| anyhow!("no response in time"))?
 }

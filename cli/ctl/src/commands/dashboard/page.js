@@ -112,7 +112,7 @@ function showVerdict(color, verdict, reason) {
 }
 
 async function refreshCluster() {
-  const { members, lease } = await get('cluster');
+  const { members, lease, problems: disagreements } = await get('cluster');
   const up = members.filter(member => !member.error);
   const newest = field => Math.max(0, ...up.map(member => member[field]));
   // A worker uses the master that has had its latest request.
@@ -126,11 +126,13 @@ async function refreshCluster() {
 
   const unready = (nodes ?? []).filter(node => !node.ready);
   const problems = [
+    ...disagreements,
     ...members.filter(member => member.error).map(member => `${member.name} is unreachable`),
     ...(lease ? [] : ['no master holds the leader lease']),
     ...(unready.length ? [`${unready.length} of ${nodes.length} workers not ready`] : []),
   ];
   if (!lease && up.length * 2 <= members.length) showVerdict('bad', 'No quorum', problems.join(', '));
+  else if (disagreements.length) showVerdict('bad', 'Degraded', problems.join(', '));
   else showVerdict(problems.length ? 'warn' : 'good', problems.length ? 'Degraded' : 'Healthy', problems.join(', '));
 
   const now = { revision: newest('revision'), at: performance.now() };

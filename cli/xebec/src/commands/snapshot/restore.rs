@@ -7,7 +7,8 @@ use clap::Args;
 use cluster::backup::backup_file::{BackupFile, Contents, ReadOptions};
 use cluster::backup::cluster_keys::pki_of;
 use cluster::backup::location::Location;
-use cluster::backup::restore::restore_cluster;
+use cluster::backup::rehearsal;
+use cluster::backup::restore::{Options, restore_cluster};
 use cluster::flags::backup::RecoveryKeyArgs;
 use ctl::cluster_dirs;
 use etcdmain::StoreArgs;
@@ -24,6 +25,9 @@ use crate::output::format::OutputArgs;
 /// A backup of a cluster goes to --dir: to all masters of a stopped `xebec up` cluster, or to one standalone master
 /// that the others then join. An empty directory needs the recovery key. A backup of `xebec store` or etcd goes to
 /// the --data-dir of one member; repeat it for each member.
+///
+/// A restored standalone master stops the masters of the former cluster for good, and serves once a majority of them
+/// has confirmed that or is declared lost. To try a backup without affecting its cluster, use --rehearsal.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Restore {
     /// Backup file or s3://BUCKET/KEY, in xebec or etcd format. A directory stands for its newest scheduled backup.
@@ -42,6 +46,14 @@ pub(crate) struct Restore {
     /// earlier restore [default: 1000000000 for a store; a cluster's revision becomes the time in microseconds].
     #[arg(long)]
     bump_revision: Option<u64>,
+    /// Name of a former master that can never run again, so that the restored one does not wait for it. Can be
+    /// repeated.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', conflicts_with = "data_dir")]
+    lost: Vec<String>,
+    /// Restore into an empty --dir as a separate cluster of one master, which has new CAs and no virtual IP, and
+    /// contacts nobody. Requires the recovery key.
+    #[arg(long, requires = "dir", conflicts_with_all = ["lost", "data_dir"])]
+    rehearsal: bool,
     /// Accept a file with no integrity hash, such as a copy of etcd's `db` file.
     #[arg(long)]
     skip_hash_check: bool,
@@ -95,10 +107,12 @@ impl Restore {
             cluster_dirs::announce(&dir);
         }
         let member = Some(self.member.name.as_str()).filter(|name| *name != "default");
+        let options = Options { name: member, bump_revision: self.bump_revision, lost: &self.lost };
         let (start, summary) = match (layout, &self.dir, &self.member.data_dir) {
-            (Some(Layout::Xebec), ..) => {
-                restore_cluster(backup, &dir, keys, key_id, member, self.bump_revision).await?
+            (Some(Layout::Xebec), ..) if self.rehearsal => {
+                rehearsal::restore(backup, &dir, keys, options).await?
             }
+            (Some(Layout::Xebec), ..) => restore_cluster(backup, &dir, keys, key_id, options).await?,
             (Some(Layout::Upstream), _, None) => bail!(
                 "{name} was written by kube-apiserver; use `xebec import` to make it an Xebec cluster, or \
                  --data-dir to restore it into `xebec store` for kube-apiserver"

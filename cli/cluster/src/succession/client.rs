@@ -1,0 +1,128 @@
+//! The requests by which masters exchange announcements.
+//!
+//! Both sides are authenticated by the API CA. The client is in `system:masters`, and the server must have a name that
+//! no node can obtain, so a worker that takes over the address of a former master cannot speak for it.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{Method, Request, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use time::OffsetDateTime;
+use transport::tls::{ClientTls, Trust};
+use transport::{Body, Connector, Route};
+
+use crate::files;
+use crate::networking::API_PORT;
+use crate::pki::ca_rotation;
+use crate::pki::cluster_cas::issue_for_master;
+use crate::pki::x509::Subject;
+use crate::succession::{Announcement, PATH};
+
+/// The group that may send an announcement to a master that does not serve.
+pub const GROUP: &str = "system:masters";
+/// The limit on the size of an announcement. One takes about 60 bytes for each master that it names.
+pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
+const USER: &str = "system:xebec:succession";
+const SERVER_NAME: &str = "kubernetes.default.svc";
+/// A host that is powered off holds up a round for this long. It allows three round trips of 250 ms and slow fsyncs.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A host that returns after a disaster may not have set its clock yet.
+const BACKDATE: time::Duration = time::Duration::days(365);
+
+/// The result of telling a former master.
+pub enum Reply {
+    /// Its response.
+    Announced(Box<Announcement>),
+    /// A master with a certificate from this cluster's CA is running there, but did not accept the request.
+    Rejected(anyhow::Error),
+    /// Nothing with such a certificate responded.
+    Silent(anyhow::Error),
+}
+
+/// A master's credentials for these requests.
+pub struct Client {
+    tls: ClientTls,
+    /// The API CAs that rotations have replaced, in PEM.
+    earlier_cas: String,
+}
+
+impl Client {
+    /// Issues credentials from the CA in `pki`. They do not follow a later rotation.
+    pub fn new(pki: &Path, now: OffsetDateTime) -> Result<Client> {
+        let subject = Subject {
+            common_name: USER.to_owned(),
+            organization: Some(GROUP.to_owned()),
+            ..Subject::default()
+        };
+        let pair = issue_for_master(pki, "ca", &subject, now - BACKDATE)?;
+        let trust = Trust::Ca(files::read_to_string(&pki.join("ca.crt"))?);
+        Ok(Client {
+            tls: ClientTls { trust, identity: Some((pair.cert, pair.key)) },
+            earlier_cas: ca_rotation::chain(pki, "ca")?,
+        })
+    }
+
+    /// Fetches the announcement of the master at `address`.
+    pub fn ask(&self, address: Ipv4Addr) -> BoxFuture<'_, Result<Announcement>> {
+        Box::pin(async move { decode(send(&self.tls, address, Method::GET, Vec::new()).await?) })
+    }
+
+    /// Sends `own` to the master at `address`.
+    pub fn tell<'a>(&'a self, address: Ipv4Addr, own: &'a Announcement) -> BoxFuture<'a, Reply> {
+        Box::pin(async move {
+            let post =
+                async |tls: &ClientTls| send(tls, address, Method::POST, serde_json::to_vec(own)?).await;
+            let error = match post(&self.tls).await.map(decode) {
+                Ok(Ok(response)) => return Reply::Announced(Box::new(response)),
+                Ok(Err(error)) => return Reply::Rejected(error),
+                Err(error) if error.is::<tokio::time::error::Elapsed>() => return Reply::Silent(error),
+                Err(error) => error,
+            };
+            // A master whose CA was rotated after the backup rejects the handshake, but is cross-signed by this CA.
+            let anonymous = ClientTls { identity: None, ..self.tls.clone() };
+            if send(&anonymous, address, Method::GET, Vec::new()).await.is_ok() {
+                return Reply::Rejected(error.context("it does not trust this cluster's CA"));
+            }
+            if !self.earlier_cas.is_empty() {
+                // A master that missed a rotation accepts the cross-signed certificate and stops. Its own key may be
+                // what the rotation revoked, so its response counts for nothing.
+                let _ =
+                    post(&ClientTls { trust: Trust::Ca(self.earlier_cas.clone()), ..self.tls.clone() }).await;
+            }
+            Reply::Silent(error)
+        })
+    }
+}
+
+fn decode((status, body): (StatusCode, Bytes)) -> Result<Announcement> {
+    ensure!(status.is_success(), "it responded with {status}");
+    serde_json::from_slice(&body).context("invalid response")
+}
+
+async fn send(
+    tls: &ClientTls,
+    address: Ipv4Addr,
+    method: Method,
+    body: Vec<u8>,
+) -> Result<(StatusCode, Bytes)> {
+    let connector = Connector::new(Route::Cluster).with_tls(tls.config()?).with_server_name(SERVER_NAME);
+    let mut options = transport::Client::options();
+    options.http2_only(true);
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("https://{address}:{API_PORT}{PATH}"))
+        .header("content-type", "application/json")
+        .body(Body::full(body))?;
+    let http = transport::Client::new(connector, &options);
+    let exchange = async {
+        let (head, body) = http.request(request).await?.into_parts();
+        let body = Limited::new(body, MESSAGE_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
+        anyhow::Ok((head.status, body.to_bytes()))
+    };
+    tokio::time::timeout(TIMEOUT, exchange).await.context("no response in time")?
+}
