@@ -256,7 +256,8 @@ async fn serve(
         };
     if is_superseded {
         // The API and the virtual IP must not outlast the node, which can take 20 s to stop.
-        tokio::join!(server.shutdown(), last_jobs.stop());
+        server.shutdown().await;
+        last_jobs.stop().await;
     }
     node_jobs.stop().await;
     jobs.stop().await;
