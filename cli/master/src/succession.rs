@@ -90,6 +90,7 @@ impl Lineage {
         } else if !self.is_superseded() {
             let _lock = self.lock_data()?;
             let reason = watch::Sender::new(format!("{} is contacting the former masters", self.name()));
+            tracing::info!("{}", *reason.borrow());
             let standby = standby::listen(self, reason.subscribe()).await?;
             standby.during(self.wait_for_former_masters(dir, &reason)).await?;
         }

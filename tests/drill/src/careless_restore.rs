@@ -60,7 +60,6 @@ pub(crate) async fn run(options: &Options, recorder: &Recorder) -> Result<()> {
     drill.wait_for_write(former[0], DISCARDED).await?;
     recorder.note("the former masters have not heard of the restore, and serve");
     let is_early = wait_until(OBSERVATION, async || drill.add(restored, RESTORED).await).await;
-    recorder.note(drill.hosts.last_words(restored));
     let mut waits = Verdict::Pass;
     if is_early {
         waits = Verdict::violation(format!("{} serves beside the former cluster", name(restored)), "");
