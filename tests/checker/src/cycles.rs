@@ -3,11 +3,13 @@
 //! Each value is written once, so a read identifies the transaction that it depends on. The order of a list's
 //! versions is the order of its elements. That of a register's versions is known only where a transaction reads
 //! one and writes the next. Together with real time this gives a dependency graph, and any cycle is an anomaly.
+//! Without a cycle, a search decides whether the remaining versions of the registers can be ordered.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::history::{Status, Step, Transaction};
 use crate::verdict::Verdict;
+use crate::{STEPS_MAX, serial_order};
 
 /// Why one transaction precedes another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,10 +52,14 @@ fn find_anomaly(all: &[Transaction]) -> Result<(), Verdict> {
     let reads = lists(all, &writers, &mut graph)? + registers(all, &writers, &mut graph)?;
     real_time(all, &mut graph);
     let Some(cycle) = graph.cycle() else {
-        return if reads == 0 {
-            Err(Verdict::unknown("no committed transaction read anything"))
-        } else {
-            Ok(())
+        if reads == 0 {
+            return Err(Verdict::unknown("no committed transaction read anything"));
+        }
+        let successors: Vec<Vec<usize>> =
+            graph.0.iter().map(|later| later.keys().copied().collect()).collect();
+        return match serial_order::check(all, &successors, STEPS_MAX) {
+            Verdict::Pass => Ok(()),
+            other => Err(other),
         };
     };
     let edges: Vec<Dependency> =

@@ -1,7 +1,28 @@
-//! Rules about faults: a minority acknowledges nothing, and a remaining quorum serves.
+//! Rules about faults: a minority acknowledges nothing, and a remaining quorum keeps serving.
 
 use crate::history::{Action, Fault, History, Operation};
 use crate::verdict::{Finding, Highlight, Verdict};
+
+const SECOND: u64 = 1_000_000_000;
+/// Steady service lasts at least this long, which is several election timeouts: a cluster that changes its leader
+/// all the time also acknowledges a write now and then.
+const STEADY_LENGTH_MIN: u64 = 2 * SECOND;
+/// The least number of writes in steady service, and the longest time between two of them.
+const STEADY_WRITES_MIN: usize = 10;
+const STEADY_GAP_MAX: u64 = SECOND;
+/// The longest that a quorum may stop again after it has served during a fault. It allows for a few elections on a
+/// loaded host.
+const STALL_MAX: u64 = 10 * SECOND;
+
+/// Returns whether writes that were acknowledged at `times`, in nanoseconds and in any order, include two seconds of
+/// steady service. A harness holds a fault until they do.
+pub fn is_steady(times: &[u64]) -> bool {
+    let mut times = times.to_vec();
+    times.sort_unstable();
+    times
+        .chunk_by(|earlier, later| later - earlier <= STEADY_GAP_MAX)
+        .any(|run| run.len() >= STEADY_WRITES_MIN && run[run.len() - 1] - run[0] >= STEADY_LENGTH_MIN)
+}
 
 /// Returns the verdicts on the faults that the rules apply to.
 pub fn findings(history: &History) -> Vec<Finding> {
@@ -70,18 +91,52 @@ fn majority_serves(history: &History) -> Finding {
             history.clients.get(&operation.client).is_none_or(|member| !fault.minority.contains(member))
         };
         let writes = invoked_during(history, fault).filter(is_outside);
-        let writes: Vec<&Operation> =
-            writes.filter(|sent| matches!(sent.action, Action::Txn { .. })).collect();
-        let served = writes.iter().filter(|write| is_completed_during(write, fault)).count();
-        total += served;
-        verdict = verdict.and(|| match (writes.last(), served) {
-            (None, _) => Verdict::unknown(format!("the majority got no write during: {}", fault.description)),
-            (Some(last), 0) => Verdict::violation_by(
-                "a quorum remained but acknowledged no write",
-                [highlight(fault), last.highlight()],
-            ),
-            _ => Verdict::Pass,
-        });
+        let writes: Vec<&Operation> = writes
+            .filter(|sent| matches!(&sent.action, Action::Txn { writes, .. } if !writes.is_empty()))
+            .collect();
+        let served = writes.iter().filter(|write| is_completed_during(write, fault));
+        let mut served: Vec<u64> = served.filter_map(|write| write.returned).collect();
+        served.sort_unstable();
+        total += served.len();
+        verdict = verdict.and(|| judge_service(fault, &writes, &served));
     }
     Finding::new("the majority serves", format!("{total} writes during faults"), verdict)
+}
+
+/// Judges the `writes` that the majority got during a fault. `served` has the times of the acknowledgments, in order.
+fn judge_service(fault: &Fault, writes: &[&Operation], served: &[u64]) -> Verdict {
+    let Some(last) = writes.last() else {
+        return Verdict::unknown(format!("the majority got no write during: {}", fault.description));
+    };
+    let violation = |what: String, write: &Operation| {
+        Verdict::violation_by(format!("a quorum remained but {what}"), [highlight(fault), write.highlight()])
+    };
+    if served.is_empty() {
+        return violation("acknowledged no write".to_owned(), last);
+    }
+    let ends = served.iter().skip(1).chain([&fault.until]);
+    for (from, until) in served.iter().zip(ends).filter(|(from, until)| *until - *from > STALL_MAX) {
+        // A pause of the clients is none of the store.
+        let is_late = |write: &&&Operation| (from + STALL_MAX..*until).contains(&write.called);
+        if let Some(write) = writes.iter().find(is_late).filter(|write| !is_completed_during(write, fault)) {
+            return violation(
+                format!("stopped acknowledging writes for {} s", (until - from) / SECOND),
+                write,
+            );
+        }
+    }
+    if is_steady(served) {
+        return Verdict::Pass;
+    }
+    let failed = writes.iter().rfind(|write| !write.is_acknowledged());
+    match failed {
+        Some(failed) if fault.until - fault.from > STALL_MAX => violation(
+            format!("never served steadily: it acknowledged {} of {} writes", served.len(), writes.len()),
+            failed,
+        ),
+        _ => Verdict::unknown(format!(
+            "too few writes show that the majority served during: {}",
+            fault.description
+        )),
+    }
 }

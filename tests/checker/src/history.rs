@@ -93,7 +93,7 @@ pub struct Fault {
     pub members: Vec<u64>,
     /// The members that could not reach a quorum, and so must not acknowledge anything.
     pub minority: Vec<u64>,
-    /// Whether a quorum remained, which must acknowledge a write during the fault.
+    /// Whether a quorum remained, which must acknowledge writes steadily during the fault.
     pub must_serve: bool,
 }
 

@@ -18,7 +18,7 @@ use crate::history::{History, Status, Step, Transaction};
 use crate::registers::{Register, RegisterOp};
 use crate::verdict::{Finding, Highlight, Verdict};
 use crate::wgl::{Call, judge};
-use crate::{STEPS_MAX, cycles, sets};
+use crate::{NO_READS, STEPS_MAX, cycles, sets};
 
 /// A parsed history file.
 #[derive(Debug)]
@@ -80,9 +80,14 @@ pub fn read(text: &str) -> Result<Imported, ImportError> {
         // In the log format `:fail` means that the compare failed. In EDN it may have any reason.
         ("reads and writes are linearizable", registers(&operations, !is_edn)?)
     };
+    let is_read = |operation: &Paired| {
+        operation.status == Status::Committed && matches!(operation.f.as_str(), ":read" | ":get" | ":txn")
+    };
     let enough = || {
         if completed == 0 {
             Verdict::unknown("the history contains no acknowledged operation")
+        } else if !operations.iter().any(is_read) {
+            Verdict::unknown(NO_READS)
         } else {
             Verdict::Pass
         }
@@ -252,7 +257,8 @@ fn registers(operations: &[Paired], failures_compare: bool) -> Result<Verdict, I
     for steps in [STEPS_MAX / 100, STEPS_MAX] {
         verdict = by_key.iter().fold(Verdict::Pass, |verdict, (key, (sources, calls))| {
             let model = Register(strings.contains(key).then(String::new));
-            verdict.and(|| judge(&model, key, calls, steps, |call| sources[call].highlight()))
+            verdict
+                .and(|| judge(&model, &format!("key {key}"), calls, steps, |call| sources[call].highlight()))
         });
         if !matches!(verdict, Verdict::Unknown { .. }) {
             break;

@@ -15,7 +15,7 @@
 //! - The checker links no store code and derives its rules from the store's guarantees, so that it cannot
 //!   share a bug with the store.
 //! - Verdicts are deterministic. [`Verdict::Unknown`] is not a pass, and a history without an acknowledged
-//!   operation is unknown.
+//!   operation, or in which nothing was read or watched, is unknown.
 //!
 //! # Non-goals
 //! Running workloads (see the `sim` and `drill` crates), and transactions that span several revisions.
@@ -31,6 +31,7 @@ pub mod members;
 pub mod pods;
 pub mod registers;
 pub mod replay;
+mod serial_order;
 pub mod sets;
 pub mod store_leases;
 pub mod verdict;
@@ -48,6 +49,9 @@ pub use verdict::{Finding, Highlight, Verdict};
 
 /// The search budget per key, in steps. Exceeding it yields an unknown verdict.
 pub const STEPS_MAX: u64 = 20_000_000;
+
+/// Why a history of writes alone gets no verdict: a store that discards them all could have produced it.
+const NO_READS: &str = "the history contains no acknowledged read, so nothing shows that a write took effect";
 
 /// Checks a history against all rules.
 pub fn check(history: &History) -> Verdict {
@@ -98,6 +102,7 @@ pub fn findings(history: &History) -> Vec<Finding> {
             by_revision
                 .and(|| registers::check(operations, complete, STEPS_MAX))
                 .and(|| registers::check(by_value, complete, STEPS_MAX))
+                .and(|| registers::check_atomicity(by_value, operations, STEPS_MAX))
                 .and(|| registers::check_origins(history.requests()))
         },
     );
@@ -125,6 +130,18 @@ pub fn findings(history: &History) -> Vec<Finding> {
     if acknowledged + committed(transactions) + committed(sets) == 0 {
         let verdict = Verdict::unknown("the history contains no acknowledged operation");
         findings.push(Finding::new("the run did enough to judge", "no acknowledged operation", verdict));
+    } else if !has_reads(history) {
+        findings.push(Finding::new("the run did enough to judge", "no read", Verdict::unknown(NO_READS)));
     }
     findings
+}
+
+/// Returns whether a client got any data back, through a read or a watch.
+fn has_reads(history: &History) -> bool {
+    let is_read = |step: &Step| matches!(step, Step::Read(..) | Step::ReadAll(..));
+    let mut transactions = history.transactions.iter().chain(&history.sets);
+    let mut responses = history.watches.iter().flat_map(|watch| &watch.items);
+    history.requests().iter().any(|operation| matches!(operation.outcome, Outcome::Read { .. }))
+        || transactions.any(|txn| txn.status == Status::Committed && txn.steps.iter().any(is_read))
+        || responses.any(|item| matches!(item, WatchItem::Events { .. }))
 }

@@ -1,4 +1,5 @@
-//! Per-key linearizability. By the locality property, a history is linearizable if each key's subhistory is.
+//! Linearizability by value. Operations on one key are linearizable if each key's subhistory is; those on several keys
+//! must also be atomic.
 //!
 //! [`crate::witness`] trusts the returned revisions to give the order. This check uses only values, and
 //! either finds an order or proves that none exists.
@@ -29,6 +30,58 @@ pub fn check(operations: &[Operation], replay: Option<&Replay>, steps_max: u64) 
         verdict = verdict.and(|| check_key(&key, &parts, operations, steps_max));
     }
     verdict
+}
+
+/// Checks that operations on several keys took effect at one instant, by a search over the whole keyspace.
+///
+/// The search is skipped if all such operations are among `witnessed`, whose revisions prove that far more cheaply.
+pub fn check_atomicity(operations: &[Operation], witnessed: &[Operation], steps_max: u64) -> Verdict {
+    let mut calls: BTreeMap<usize, Call<Vec<(String, RegisterOp)>>> = BTreeMap::new();
+    for (key, parts) in by_key(&operations.iter().collect::<Vec<_>>()) {
+        for (index, Call { called, returned, op }) in parts {
+            calls
+                .entry(index)
+                .or_insert(Call { called, returned, op: Vec::new() })
+                .op
+                .push((key.clone(), op));
+        }
+    }
+    let identity = |operation: &Operation| (operation.client, operation.called);
+    let witnessed: BTreeSet<(u64, u64)> = witnessed.iter().map(identity).collect();
+    if calls
+        .iter()
+        .all(|(index, call)| call.op.len() == 1 || witnessed.contains(&identity(&operations[*index])))
+    {
+        return Verdict::Pass;
+    }
+    let (indexes, calls): (Vec<usize>, Vec<_>) = calls.into_iter().unzip();
+    judge(&Keyspace, "the keyspace", &calls, steps_max, |call| operations[indexes[call]].highlight())
+}
+
+/// All registers together.
+struct Keyspace;
+
+impl Model for Keyspace {
+    type State = BTreeMap<String, String>;
+    type Op = Vec<(String, RegisterOp)>;
+
+    fn initial(&self) -> Self::State {
+        BTreeMap::new()
+    }
+
+    fn step(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State> {
+        let mut next = state.clone();
+        for (key, part) in op {
+            if let Some(value) = Register(None).step(&next.remove(key), part)? {
+                next.insert(key.clone(), value);
+            }
+        }
+        Some(next)
+    }
+
+    fn is_read_only(&self, op: &Self::Op) -> bool {
+        op.iter().all(|(_, part)| Register(None).is_read_only(part))
+    }
 }
 
 /// The projection of an operation onto one key.
@@ -149,7 +202,9 @@ fn txn(
 
 fn check_key(key: &str, parts: &Parts, operations: &[&Operation], steps_max: u64) -> Verdict {
     let calls: Vec<Call<RegisterOp>> = parts.iter().map(|(_, call)| call.clone()).collect();
-    judge(&Register(None), key, &calls, steps_max, |call| operations[parts[call].0].highlight())
+    judge(&Register(None), &format!("key {key}"), &calls, steps_max, |call| {
+        operations[parts[call].0].highlight()
+    })
 }
 
 /// Checks that all reads, linearizable or not, return only values that some client tried to write.

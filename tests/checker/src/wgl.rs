@@ -269,7 +269,7 @@ pub fn search<M: Model>(model: &M, calls: &[Call<M::Op>], steps_max: u64) -> Sea
 /// the one that cannot follow them.
 pub(crate) fn judge<M: Model>(
     model: &M,
-    key: &str,
+    subject: &str,
     calls: &[Call<M::Op>],
     steps_max: u64,
     highlight: impl Fn(usize) -> Highlight,
@@ -277,7 +277,7 @@ pub(crate) fn judge<M: Model>(
     match search(model, calls, steps_max) {
         Search::Linearizable(_) => Verdict::Pass,
         Search::OutOfSteps => {
-            Verdict::unknown(format!("the search for key {key} exceeded {steps_max} steps"))
+            Verdict::unknown(format!("the search for {subject} exceeded {steps_max} steps"))
         }
         Search::Impossible { longest, stuck } => {
             let last_write = longest.iter().rposition(|call| !model.is_read_only(&calls[*call].op));
@@ -286,7 +286,7 @@ pub(crate) fn judge<M: Model>(
                 .enumerate()
                 .filter(|(at, _)| Some(*at) == last_write || at + 3 >= longest.len());
             let shown = shown.map(|(_, call)| *call).chain([stuck]);
-            Verdict::violation_by(format!("key {key} is not linearizable"), shown.map(highlight)).with_detail(
+            Verdict::violation_by(format!("{subject} is not linearizable"), shown.map(highlight)).with_detail(
                 &format!(
                     "no order admits the last of these operations; the longest order has {} operations",
                     longest.len()

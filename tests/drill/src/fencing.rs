@@ -148,7 +148,7 @@ async fn pause_and_resume(
     create(&harness.cluster.apis[paused], &format!("late-{run}")).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
     let plan = Plan::new(Nemesis::Pause, &harness.cluster.names(), paused, random);
-    let fault = Active::begin(harness.cluster, harness.recorder, plan, random).await?;
+    let fault = Active::begin(harness.cluster, harness.recorder, vec![plan], random).await?;
     stalled.decide().await?;
     let waiting = in_flight.send_stale(Delivery::InFlight, old.term, &names);
     let takeover = async {

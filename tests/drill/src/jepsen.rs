@@ -5,6 +5,7 @@
 
 mod client;
 mod members;
+pub mod outages;
 mod proxy;
 mod watchers;
 mod workloads;
@@ -24,13 +25,15 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::client::{Client, Shared, attempt, connect, put, revision};
-use self::members::Members;
+use self::members::{Members, Setup};
 pub use self::workloads::Workload;
-use crate::nemesis::{self, Nemesis, RESTART_WAIT, Target};
+use crate::nemesis::{self, Combination, Nemesis, RESTART_WAIT, Target};
 use crate::recorder::{Printer, Recorder, interrupted, wait_until};
 use crate::report::Run;
 
 const CLIENTS_PER_MEMBER: usize = 2;
+/// How long the end of a run waits for a cluster that is already known not to have recovered.
+const BROKEN_WAIT: Duration = Duration::from_secs(3);
 
 /// The servers under test.
 #[derive(Clone, Debug)]
@@ -53,7 +56,7 @@ pub struct Options {
     /// The workload.
     pub workload: Workload,
     /// The faults, each of which is injected at least once.
-    pub nemeses: Vec<Nemesis>,
+    pub nemeses: Vec<Combination>,
     /// The least duration of the workload.
     pub duration: Duration,
     /// The seed for faults and traffic.
@@ -78,7 +81,7 @@ pub fn run(options: &Options, print: &Printer) -> Result<Run> {
         }
     });
     drop(runtime);
-    let nemeses: Vec<&str> = nemeses.iter().map(|nemesis| nemesis.name()).collect();
+    let nemeses: Vec<String> = nemeses.iter().map(Combination::to_string).collect();
     let replay = format!(
         "xebec jepsen --workload {} --nemesis {} --time {}s --members {members} --seed {seed}{flag}",
         workload.name(),
@@ -102,10 +105,15 @@ async fn run_on_system(options: &Options, recorder: &Arc<Recorder>) -> Result<()
             return Box::pin(run_workload(options, recorder, &clients, None)).await;
         }
     };
-    let skews_clocks = options.nemeses.contains(&Nemesis::Clock);
-    let members = Box::pin(Members::start(binary, is_etcd, options.members.into(), skews_clocks)).await?;
+    let mut setup = Setup::new(binary, is_etcd, options.members.into());
+    setup.flags = &["--snapshot-count", "100"];
+    setup.skews_clocks = options.nemeses.iter().any(|fault| fault.nemeses().contains(&Nemesis::Clock));
+    let members = Box::pin(Members::up(setup)).await?;
     recorder.history().members = (1..).zip(members.names()).collect();
-    Box::pin(run_workload(options, recorder, &members.clients, Some(&members))).await
+    let outcome = Box::pin(run_workload(options, recorder, &members.clients, Some(&members))).await;
+    let exits = members.finding();
+    recorder.history().findings.push(exits);
+    outcome
 }
 
 async fn run_workload(
@@ -166,12 +174,13 @@ async fn run_workload(
         Some(members) => Box::pin(inject_faults(members, recorder, options, &mut random)).await,
         None => {
             sleep(options.duration).await;
-            Ok(())
+            members.map_or(Ok(()), Members::check_exits)
         }
     };
+    let limit = if faults.is_ok() { RESTART_WAIT } else { BROKEN_WAIT };
     // On a slow host, the first stalled lock holder may not have been overtaken yet.
     if matches!(workload, Workload::Lock | Workload::LockEtcdSet) {
-        wait_until(RESTART_WAIT, async || recorder.history().sets.len() > 3).await;
+        wait_until(limit, async || recorder.history().sets.len() > 3).await;
     }
     stop.cancel();
     clients.join_all().await;
@@ -181,7 +190,7 @@ async fn run_workload(
 
     // A last write marks the end: a watch that delivers it must have delivered everything else.
     let (mut last, mut end) = (Client::new(&shared, 0, &etcd, &mut random), None);
-    wait_until(RESTART_WAIT, async || {
+    wait_until(limit, async || {
         if workload.final_read(&mut last).await.is_some()
             && let Outcome::Txn { revision, .. } =
                 last.txn(Vec::new(), vec![put("end", shared.unique().to_string())]).await
@@ -193,7 +202,7 @@ async fn run_workload(
     .await;
     let has_caught_up =
         async || delivered.iter().all(|delivered| end.is_none_or(|end| *delivered.borrow() >= end));
-    let has_caught_up = wait_until(RESTART_WAIT, has_caught_up).await;
+    let has_caught_up = wait_until(limit, has_caught_up).await;
     observers.shutdown().await;
     attempt(etcd.delete(shared.root.as_str(), Some(DeleteOptions::new().with_prefix()))).await;
     faults?;
@@ -244,7 +253,7 @@ async fn work(mut client: Client, role: Role, stop: CancellationToken) {
     }
 }
 
-/// Injects the nemeses one at a time in random order, until each has had a turn and the time is up.
+/// Injects the faults one after the other in random order, until each has had a turn and the time is up.
 async fn inject_faults(
     members: &Members,
     recorder: &Recorder,
@@ -253,16 +262,20 @@ async fn inject_faults(
 ) -> Result<()> {
     let (end, mut nemeses) = (Instant::now() + options.duration, options.nemeses.clone());
     nemeses.shuffle(random);
-    for (turn, nemesis) in nemeses.iter().cycle().enumerate() {
+    for (turn, combination) in nemeses.iter().cycle().enumerate() {
         sleep(Duration::from_millis(random.random_range(500..1500))).await;
         if turn >= nemeses.len() && Instant::now() >= end {
             break;
         }
-        let victim = nemesis::victim(members, random).await?;
-        let duration = Duration::from_millis(random.random_range(1500..4000));
-        if !nemesis::inject(members, recorder, (*nemesis, victim), duration, RESTART_WAIT, random).await? {
-            break;
+        members.check_exits()?;
+        let mut faults = Vec::new();
+        for nemesis in combination.nemeses() {
+            faults.push((*nemesis, nemesis::victim(members, random).await?));
         }
+        let duration = Duration::from_millis(random.random_range(1500..4000));
+        let has_recovered =
+            nemesis::inject(members, recorder, &faults, duration, RESTART_WAIT, random).await?;
+        ensure!(has_recovered, "the cluster did not recover from {combination}");
     }
     Ok(())
 }

@@ -2,24 +2,28 @@
 //! [`Target`].
 //!
 //! A fault is held until the history has evidence about it, however slow the host is: a request to each member
-//! of the minority, and a write acknowledged by the majority.
+//! of the minority, and two seconds in which the majority acknowledges writes steadily.
 
 mod plan;
+pub(crate) mod power;
 pub(crate) mod process;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use checker::{Fault, Verdict};
+use futures::future::try_join_all;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use rand::Rng;
 use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep};
 
+use self::plan::Expectation;
 pub(crate) use self::plan::Plan;
-pub use self::plan::{Link, Nemesis, separate};
+pub use self::plan::{Combination, InvalidCombination, Link, Nemesis, separate};
 use self::process::{Clocks, DiskFault};
 use crate::recorder::{Recorder, member_id, wait_until};
 
@@ -27,6 +31,15 @@ use crate::recorder::{Recorder, member_id, wait_until};
 const EVIDENCE_WAIT: Duration = Duration::from_secs(30);
 /// The least time that a restarted member gets to serve again.
 pub(crate) const RESTART_WAIT: Duration = Duration::from_secs(60);
+
+/// What a fault entitles a member to, until the cluster has recovered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Excuse {
+    /// Its disk returns errors, so it may exit. It must start again.
+    DiskErrors,
+    /// Its data is damaged, so it may also refuse to start.
+    Damage,
+}
 
 /// A cluster that faults can be applied to. Members are indexes.
 pub(crate) trait Target {
@@ -37,6 +50,20 @@ pub(crate) trait Target {
     fn pid(&self, member: usize) -> Result<Pid>;
     fn wal_dir(&self, member: usize) -> Result<PathBuf>;
     fn clocks(&self) -> Option<&Clocks>;
+    /// Sends a member a signal, and waits until it has exited.
+    async fn stop(&self, member: usize, signal: Signal) -> Result<()> {
+        process::end(self.pid(member)?, signal).await
+    }
+    /// Starts a member that was stopped.
+    fn start(&self, _: usize) -> Result<()> {
+        bail!("this cluster starts its members by itself")
+    }
+    /// Announces a fault after which a member may exit by itself.
+    fn excuse(&self, _: usize, _: Excuse) {}
+    /// Kills all members, loses some of what they have not synced, and describes the losses.
+    async fn cut_power(&self, _: &mut StdRng) -> Result<String> {
+        bail!("this cluster's power cannot be cut")
+    }
     /// Blocks exactly these links.
     async fn partition(&self, links: &[Link]) -> Result<()>;
     /// Makes the leader `from` hand over to `to`.
@@ -55,30 +82,34 @@ pub(crate) trait Target {
     async fn recover(&self, limit: Duration) -> Result<bool>;
 }
 
-/// A fault that is in effect.
+/// One fault, or several overlapping ones, in effect.
 pub(crate) struct Active<'a, T> {
     target: &'a T,
     recorder: &'a Recorder,
-    plan: Plan,
+    plans: Vec<Plan>,
     minority: Vec<usize>,
     /// The fault's index in the history.
     index: usize,
     pub(crate) from: u64,
-    disk: Option<DiskFault>,
+    disks: Vec<DiskFault>,
 }
 
-/// Applies `nemesis` to `victim` for about `duration`, heals it, and returns whether the cluster recovered.
+/// Applies each nemesis to its victim, holds them together for about `duration`, heals them, and returns whether the
+/// cluster recovered.
 pub(crate) async fn inject<T: Target>(
     target: &T,
     recorder: &Recorder,
-    (nemesis, victim): (Nemesis, usize),
+    faults: &[(Nemesis, usize)],
     duration: Duration,
     converge: Duration,
     random: &mut StdRng,
 ) -> Result<bool> {
-    let victim = if nemesis == Nemesis::Transfer { target.leader().await? } else { victim };
-    let plan = Plan::new(nemesis, &target.names(), victim, random);
-    let active = Active::begin(target, recorder, plan, random).await?;
+    let mut plans = Vec::new();
+    for (nemesis, victim) in faults.iter().copied() {
+        let victim = if nemesis == Nemesis::Transfer { target.leader().await? } else { victim };
+        plans.push(Plan::new(nemesis, &target.names(), victim, random));
+    }
+    let active = Active::begin(target, recorder, plans, random).await?;
     active.hold(duration, random).await?;
     active.heal(converge).await
 }
@@ -90,97 +121,134 @@ pub(crate) async fn victim(target: &impl Target, random: &mut StdRng) -> Result<
     Ok((target.leader().await? + offset) % members)
 }
 
+/// Puts one fault into effect, and returns the disk faults that it started.
+async fn apply(
+    target: &impl Target,
+    recorder: &Recorder,
+    plan: &Plan,
+    random: &mut StdRng,
+) -> Result<Vec<DiskFault>> {
+    let (victim, members) = (plan.victims[0], target.names().len());
+    let stop = |signal| try_join_all(plan.victims.iter().map(move |victim| target.stop(*victim, signal)));
+    let disk_faults = |action: &'static str| {
+        try_join_all(
+            plan.victims
+                .iter()
+                .map(move |victim| async move { DiskFault::start(target.pid(*victim)?, action).await }),
+        )
+    };
+    match plan.nemesis {
+        Nemesis::Kill | Nemesis::KillMajority | Nemesis::KillAll => drop(stop(Signal::SIGKILL).await?),
+        Nemesis::Restart => drop(stop(Signal::SIGTERM).await?),
+        // The number of unsynced sectors depends on timing, and must not shift the run's later choices.
+        Nemesis::PowerCut => recorder.note(Box::pin(target.cut_power(&mut StdRng::from_rng(random))).await?),
+        Nemesis::Pause => process::pause(target.pid(victim)?).await?,
+        Nemesis::Transfer => {
+            target.transfer(victim, (victim + random.random_range(1..members)) % members).await?
+        }
+        Nemesis::Member => target.wipe(victim).await?,
+        Nemesis::Delay => target.delay(Duration::from_millis(75))?,
+        Nemesis::SlowDisk | Nemesis::SlowDisks => return disk_faults("delay_exit=200000").await,
+        Nemesis::FullDisk | Nemesis::DiskError => {
+            target.excuse(victim, Excuse::DiskErrors);
+            return disk_faults(if plan.nemesis == Nemesis::FullDisk { "error=ENOSPC" } else { "error=EIO" })
+                .await;
+        }
+        Nemesis::Corrupt => {
+            target.excuse(victim, Excuse::Damage);
+            process::pause(target.pid(victim)?).await?;
+            recorder.note(process::flip_bit(&target.wal_dir(victim)?, random)?);
+            stop(Signal::SIGKILL).await?;
+        }
+        Nemesis::Clock | Nemesis::Compact | Nemesis::Flapping => {}
+        Nemesis::Isolate | Nemesis::Partition | Nemesis::Majority | Nemesis::OneWay | Nemesis::Ring => {
+            target.partition(&plan.links).await?;
+        }
+    }
+    if matches!(plan.nemesis, Nemesis::KillAll | Nemesis::PowerCut) {
+        for member in plan.victims.iter().filter(|member| !plan.failed(members).contains(member)) {
+            target.start(*member)?;
+        }
+    }
+    Ok(Vec::new())
+}
+
 impl<'a, T: Target> Active<'a, T> {
     pub(crate) async fn begin(
         target: &'a T,
         recorder: &'a Recorder,
-        plan: Plan,
+        plans: Vec<Plan>,
         random: &mut StdRng,
     ) -> Result<Active<'a, T>> {
-        let (victim, members) = (plan.victims[0], target.names().len());
-        let (mut disk, mut minority) = (None, Vec::new());
-        recorder.note(format!("fault: {}", plan.description));
-        match plan.nemesis {
-            Nemesis::Kill => process::end(target.pid(victim)?, Signal::SIGKILL).await?,
-            Nemesis::Restart => process::end(target.pid(victim)?, Signal::SIGTERM).await?,
-            Nemesis::Pause => process::pause(target.pid(victim)?).await?,
-            Nemesis::Transfer => {
-                target.transfer(victim, (victim + random.random_range(1..members)) % members).await?
-            }
-            Nemesis::Member => target.wipe(victim).await?,
-            Nemesis::Delay => target.delay(Duration::from_millis(75))?,
-            Nemesis::SlowDisk => {
-                disk = Some(DiskFault::start(target.pid(victim)?, "delay_exit=200000").await?)
-            }
-            Nemesis::FullDisk => disk = Some(DiskFault::start(target.pid(victim)?, "error=ENOSPC").await?),
-            Nemesis::DiskError => disk = Some(DiskFault::start(target.pid(victim)?, "error=EIO").await?),
-            Nemesis::Corrupt => {
-                let pid = target.pid(victim)?;
-                process::pause(pid).await?;
-                recorder.note(process::flip_bit(&target.wal_dir(victim)?, random)?);
-                process::end(pid, Signal::SIGKILL).await?;
-            }
-            Nemesis::Clock | Nemesis::Compact | Nemesis::Flapping => {}
-            Nemesis::Isolate | Nemesis::Partition | Nemesis::Majority | Nemesis::OneWay | Nemesis::Ring => {
-                target.partition(&plan.links).await?;
-                minority = plan::minorities(members, &plan.links);
-            }
+        let mut disks = Vec::new();
+        for plan in &plans {
+            recorder.note(format!("fault: {}", plan.description));
+            disks.extend(Box::pin(apply(target, recorder, plan, random)).await?);
         }
+        let Expectation { minority, has_quorum } = Expectation::of(target.names().len(), &plans);
         // Raft promises no progress while a leader can send but not receive.
-        let is_symmetric =
-            T::STALLS_BOTH_WAYS || plan.links.iter().all(|(from, to)| plan.links.contains(&(*to, *from)));
+        let is_symmetric = |plan: &Plan| {
+            T::STALLS_BOTH_WAYS || plan.links.iter().all(|(from, to)| plan.links.contains(&(*to, *from)))
+        };
+        let victims: BTreeSet<usize> = plans.iter().flat_map(|plan| plan.victims.iter().copied()).collect();
         let from = recorder.now();
         let mut history = recorder.history();
         history.faults.push(Fault {
-            nemesis: plan.nemesis.name().to_owned(),
-            description: plan.description.clone(),
+            nemesis: plans.iter().map(|plan| plan.nemesis.name()).collect::<Vec<_>>().join("+"),
+            description: plans.iter().map(|plan| plan.description.as_str()).collect::<Vec<_>>().join("; "),
             from,
             // A run that is aborted during the fault must claim nothing about it.
             until: from,
             recovered: None,
-            members: plan.victims.iter().copied().map(member_id).collect(),
+            members: victims.into_iter().map(member_id).collect(),
             minority: minority.iter().copied().map(member_id).collect(),
-            must_serve: is_symmetric && minority.len() < members,
+            must_serve: has_quorum && plans.iter().all(is_symmetric),
         });
-        Ok(Active { target, recorder, plan, minority, index: history.faults.len() - 1, from, disk })
+        Ok(Active { target, recorder, plans, minority, index: history.faults.len() - 1, from, disks })
     }
 
     /// Keeps the fault up for `duration`, and then until there is evidence about it.
     pub(crate) async fn hold(&self, duration: Duration, random: &mut StdRng) -> Result<()> {
-        let Active { target, recorder, plan, from, .. } = self;
+        let Active { target, plans, .. } = self;
         // The number of ticks depends on timing, and must not shift the run's later choices.
-        let mut random: StdRng = rand::SeedableRng::from_rng(random);
+        let mut random = StdRng::from_rng(random);
         let (end, mut is_on) = (Instant::now() + duration, true);
         while Instant::now() < end {
-            match plan.nemesis {
-                Nemesis::Flapping => target.partition(if is_on { &plan.links } else { &[] }).await?,
-                // Certificates are backdated by five minutes, so the clock goes back by less.
-                Nemesis::Clock => self.shift_clock(if is_on {
-                    random.random_range(1..=600)
-                } else {
-                    -random.random_range(1..=240_i64)
-                })?,
-                Nemesis::Compact => target.compact().await?,
-                _ => {}
+            let mut millis = 200;
+            for plan in plans {
+                match plan.nemesis {
+                    Nemesis::Flapping => {
+                        target.partition(if is_on { &plan.links } else { &[] }).await?;
+                        millis = random.random_range(200..900);
+                    }
+                    Nemesis::Clock if is_on => self.shift_clock(plan, random.random_range(1..=600))?,
+                    // Certificates are backdated by five minutes, so the clock goes back by less.
+                    Nemesis::Clock => self.shift_clock(plan, -random.random_range(1..=240_i64))?,
+                    Nemesis::Compact => target.compact().await?,
+                    _ => {}
+                }
             }
-            let millis = if plan.nemesis == Nemesis::Flapping { random.random_range(200..900) } else { 200 };
             sleep(Duration::from_millis(millis)).await;
             is_on = !is_on;
         }
-        let must_serve = recorder.history().faults[self.index].must_serve;
-        let members = target.names().len();
-        wait_until(EVIDENCE_WAIT, async || {
-            let served = (0..members).any(|member| recorder.progress(member).acknowledged_write > *from);
-            (served || !must_serve)
-                && self.minority.iter().all(|member| recorder.progress(*member).any > *from)
-        })
-        .await;
+        self.await_evidence().await;
         Ok(())
     }
 
-    fn shift_clock(&self, seconds: i64) -> Result<()> {
+    async fn await_evidence(&self) {
+        let Active { recorder, minority, from, .. } = self;
+        let must_serve = recorder.history().faults[self.index].must_serve;
+        wait_until(EVIDENCE_WAIT, async || {
+            (!must_serve || recorder.has_served_steadily(*from))
+                && minority.iter().all(|member| recorder.progress(*member).any > *from)
+        })
+        .await;
+    }
+
+    fn shift_clock(&self, plan: &Plan, seconds: i64) -> Result<()> {
         let clocks = self.target.clocks().context("this cluster's clocks cannot be shifted")?;
-        clocks.shift(self.target.pid(self.plan.victims[0])?, seconds)
+        // An overlapping fault may have removed the process, and its clock with it.
+        self.target.pid(plan.victims[0]).map_or(Ok(()), |pid| clocks.shift(pid, seconds))
     }
 
     /// Removes the fault and returns whether every member served again within `converge`.
@@ -188,14 +256,16 @@ impl<'a, T: Target> Active<'a, T> {
         let (target, recorder, until) = (self.target, self.recorder, self.recorder.now());
         recorder.history().faults[self.index].until = until;
         let mut limit = converge;
-        match self.plan.nemesis {
-            Nemesis::Pause => process::signal(target.pid(self.plan.victims[0])?, Signal::SIGCONT)?,
-            Nemesis::Delay => target.delay(Duration::ZERO)?,
-            Nemesis::Clock => self.shift_clock(0)?,
-            _ if !self.plan.links.is_empty() => target.partition(&[]).await?,
-            _ => limit = limit.max(RESTART_WAIT),
+        for plan in &self.plans {
+            match plan.nemesis {
+                Nemesis::Pause => process::signal(target.pid(plan.victims[0])?, Signal::SIGCONT)?,
+                Nemesis::Delay => target.delay(Duration::ZERO)?,
+                Nemesis::Clock => self.shift_clock(plan, 0)?,
+                _ if !plan.links.is_empty() => target.partition(&[]).await?,
+                _ => limit = limit.max(RESTART_WAIT),
+            }
         }
-        if let Some(disk) = self.disk.take() {
+        for disk in self.disks.drain(..) {
             disk.stop().await;
         }
         let has_recovered = target.recover(limit).await?;
@@ -205,8 +275,8 @@ impl<'a, T: Target> Active<'a, T> {
             recorder
                 .note(format!("healed: every member serves again after {} ms", (now - until) / 1_000_000));
         } else {
-            let verdict =
-                Verdict::violation(format!("not converged {limit:?} after healing"), self.plan.description);
+            let description = recorder.history().faults[self.index].description.clone();
+            let verdict = Verdict::violation(format!("not converged {limit:?} after healing"), description);
             recorder.finding("every member recovers", format!("{limit:?} without recovery"), verdict);
         }
         Ok(has_recovered)

@@ -1,6 +1,7 @@
 //! The state that all tasks of one run share: the clock, the history so far, and the narration.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub(crate) struct Recorder {
     print: Printer,
     history: Mutex<History>,
     progress: Mutex<BTreeMap<usize, Progress>>,
+    /// The invocation and completion times of all acknowledged writes.
+    served: Mutex<Vec<Range<u64>>>,
 }
 
 /// Returns the ID that the history uses for the member at `index`.
@@ -40,6 +43,7 @@ impl Recorder {
             print,
             history: Mutex::default(),
             progress: Mutex::default(),
+            served: Mutex::default(),
         })
     }
 
@@ -80,7 +84,11 @@ impl Recorder {
     }
 
     /// Notes a finished request, so that a nemesis can wait until the run has evidence about its fault.
-    pub(crate) fn observe(&self, member: usize, called: u64, is_write: bool, is_acknowledged: bool) {
+    pub(crate) fn observe(&self, member: usize, time: Range<u64>, is_write: bool, is_acknowledged: bool) {
+        let called = time.start;
+        if is_write && is_acknowledged {
+            self.served.lock().push(time);
+        }
         let mut all = self.progress.lock();
         let progress = all.entry(member).or_default();
         progress.any = progress.any.max(called);
@@ -89,6 +97,13 @@ impl Recorder {
         if is_write {
             *latest = called.max(*latest);
         }
+    }
+
+    /// Returns whether the writes that were invoked after `from` are enough for the checker to see steady service.
+    pub(crate) fn has_served_steadily(&self, from: u64) -> bool {
+        let served = self.served.lock();
+        let times: Vec<u64> = served.iter().filter(|time| time.start > from).map(|time| time.end).collect();
+        checker::faults::is_steady(&times)
     }
 
     pub(crate) fn progress(&self, member: usize) -> Progress {

@@ -39,7 +39,7 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
             if !nemesis::inject(
                 cluster,
                 recorder,
-                (*nemesis, victim),
+                &[(*nemesis, victim)],
                 duration,
                 options.converge,
                 &mut harness.random,

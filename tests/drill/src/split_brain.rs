@@ -104,7 +104,7 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     process::pause(cluster.pid(old)?).await?;
     let plan =
         Plan { nemesis: Nemesis::Majority, victims, links: separate(nodes.len(), &minority), description };
-    let fault = Active::begin(cluster, recorder, plan, &mut harness.random).await?;
+    let fault = Active::begin(cluster, recorder, vec![plan], &mut harness.random).await?;
     stalled.decide().await?;
     stalled.deliver()?;
 

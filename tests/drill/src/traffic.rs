@@ -172,7 +172,7 @@ impl Client {
             let is_write = matches!(op, Op::Put { .. } | Op::Create { .. });
             let request = Request { client: self.id, master: self.master, called, returned, op, response };
             if request.response != Response::Conflict {
-                self.recorder.observe(self.master, called, is_write, request.is_acknowledged());
+                self.recorder.observe(self.master, called..returned, is_write, request.is_acknowledged());
             }
             requests.push(request);
         }

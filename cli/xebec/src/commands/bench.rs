@@ -1,5 +1,7 @@
 //! `xebec bench`: runs the benchmarks.
 
+mod outages;
+
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -10,6 +12,7 @@ use clap::Subcommand;
 pub(crate) enum BenchCommand {
     Api(bench::control_plane::Api),
     Footprint(bench::footprint::Footprint),
+    Outages(outages::Outages),
     Pods(bench::pods::Pods),
     Scale(bench::control_plane::Scale),
     Store(Box<bench::store::Store>),
@@ -23,6 +26,7 @@ pub(crate) fn run(command: &BenchCommand) -> Result<ExitCode> {
         BenchCommand::Api(options) => bench::control_plane::run_api(options, out)?,
         BenchCommand::Scale(options) => bench::control_plane::run_scale(options, out)?,
         BenchCommand::Footprint(options) => bench::footprint::run(options, out)?,
+        BenchCommand::Outages(options) => outages::run(options, out)?,
         BenchCommand::Pods(options) => bench::pods::run(options, out)?,
         BenchCommand::Store(options) => {
             // Measure the same compiled replica that `xebec store` runs.

@@ -10,7 +10,7 @@ use checker::Verdict;
 use clap::Args;
 use cluster::flags::duration::duration;
 use drill::jepsen::{Options, System, Workload};
-use drill::nemesis::Nemesis;
+use drill::nemesis::{Combination, Nemesis};
 use nix::unistd::Uid;
 
 use crate::output::exit_code::exit_code;
@@ -25,8 +25,10 @@ pub(crate) struct Jepsen {
     /// Workloads: all, or some of register, set, append, wr, watch, kubernetes, lease, lock, lock-etcd-set.
     #[arg(long, value_delimiter = ',', default_value = "all")]
     workload: Vec<String>,
-    /// Faults: all, none, or some of kill, pause, restart, isolate, partition, majority, one-way, ring, flapping,
-    /// delay, clock, member, compact, slow-disk, full-disk, disk-error, corrupt [default: kill,pause,partition].
+    /// Faults: all, none, or some of kill, kill-majority, kill-all, power-cut, pause, restart, transfer, isolate,
+    /// partition, majority, one-way, ring, flapping, delay, clock, member, compact, slow-disk, slow-disks, full-disk,
+    /// disk-error, corrupt. Faults that are joined by a plus overlap, as in slow-disks+kill
+    /// [default: kill,pause,partition].
     #[arg(long, value_delimiter = ',')]
     nemesis: Vec<String>,
     /// Duration of each workload. It runs longer if some fault has not been injected yet.
@@ -56,22 +58,21 @@ pub(crate) fn run(jepsen: &Jepsen) -> ExitCode {
     exit_code(run_all(jepsen))
 }
 
-fn select<T: FromStr<Err = drill::names::UnknownName>>(
+fn select<T: FromStr<Err: std::error::Error + Send + Sync + 'static>>(
     names: &[String],
-    all: &[(T, &str, &str)],
+    all: Vec<T>,
 ) -> Result<Vec<T>> {
-    let names: Vec<&str> = match names {
-        [only] if only == "all" => all.iter().map(|entry| entry.1).collect(),
-        [only] if only == "none" => Vec::new(),
-        _ => names.iter().map(String::as_str).collect(),
-    };
-    names.into_iter().map(|name| name.parse().map_err(Error::new)).collect()
+    match names {
+        [only] if only == "all" => Ok(all),
+        [only] if only == "none" => Ok(Vec::new()),
+        _ => names.iter().map(|name| name.parse().map_err(Error::new)).collect(),
+    }
 }
 
 fn run_all(jepsen: &Jepsen) -> Result<Verdict> {
     let print = jepsen.report.printer();
-    let workloads = select(&jepsen.workload, &Workload::ALL)?;
-    let mut nemeses = select(&jepsen.nemesis, &Nemesis::ALL)?;
+    let workloads = select(&jepsen.workload, Workload::ALL.map(|entry| entry.0).to_vec())?;
+    let mut nemeses = select(&jepsen.nemesis, Combination::all())?;
     ensure!(jepsen.time >= Duration::from_secs(1), "--time must be at least 1s");
     ensure!([3, 5].contains(&jepsen.members), "--members must be 3 or 5");
     let mut systems = Vec::new();
@@ -81,7 +82,7 @@ fn run_all(jepsen: &Jepsen) -> Result<Verdict> {
             "starting members requires root; run with sudo, or use --endpoints"
         );
         if jepsen.nemesis.is_empty() {
-            nemeses = vec![Nemesis::Kill, Nemesis::Pause, Nemesis::Partition];
+            nemeses = vec!["kill".parse()?, "pause".parse()?, "partition".parse()?];
         }
         if jepsen.etcd.is_none() || jepsen.compare {
             systems.push(System::Xebec(jepsen.binary.clone().map_or_else(std::env::current_exe, Ok)?));
@@ -91,11 +92,12 @@ fn run_all(jepsen: &Jepsen) -> Result<Verdict> {
         ensure!(nemeses.is_empty(), "--endpoints cannot be combined with faults");
         systems.push(System::Endpoints(jepsen.endpoints.clone()));
     }
-    if jepsen.etcd.is_some() && nemeses.contains(&Nemesis::Clock) {
+    let skews_clocks = |fault: &Combination| fault.nemeses().contains(&Nemesis::Clock);
+    if jepsen.etcd.is_some() && nemeses.iter().any(skews_clocks) {
         const REASON: &str = "etcd reads the clock without libc, so it cannot be skewed";
         ensure!(jepsen.nemesis == ["all"], "{REASON}; omit the nemesis clock");
         print(&format!("omitting the nemesis clock: {REASON}"));
-        nemeses.retain(|nemesis| *nemesis != Nemesis::Clock);
+        nemeses.retain(|fault| !skews_clocks(fault));
     }
     let (mut runs, mut verdict) = (Vec::new(), Verdict::Pass);
     for seed in jepsen.report.seeds() {

@@ -1,6 +1,6 @@
 //! Verdicts need evidence, and the rules about faults, store leases and pods.
 
-use checker::{Fault, History, Outcome, PodChange, PodEvent, Span, StoreLease, Verdict};
+use checker::{Action, Fault, History, Outcome, PodChange, PodEvent, Span, StoreLease, Verdict};
 
 use crate::build::*;
 
@@ -48,26 +48,62 @@ fn shared_store_may_skip_revisions() {
 }
 
 #[test]
-fn minority_must_be_silent_and_the_majority_must_serve() {
+fn minority_must_be_silent() {
     // Client IDs equal invocation times. The write of client 70 takes from 70 to 80.
     let partitioned = |from, until, minority: u64| {
         let mut history = sample(vec![put((71, 75), "b", "lost", Outcome::Refused)], vec![]);
         history.clients = [(70, 1), (71, 2)].into();
-        history.faults =
-            vec![Fault { from, until, minority: vec![minority], must_serve: true, ..Fault::default() }];
+        history.faults = vec![Fault { from, until, minority: vec![minority], ..Fault::default() }];
         history
     };
     check_pass(&partitioned(65, 85, 2));
     check_violation(&partitioned(65, 85, 1), "member 1 acknowledged a request");
-    check_violation(&partitioned(65, 79, 2), "acknowledged no write");
     check_unknown(&partitioned(65, 85, 3), "member 3 got no request");
-    check_unknown(&partitioned(71, 85, 2), "the majority got no write");
     for (from, until) in [(70, 79), (71, 85)] {
         let mut history = partitioned(from, until, 1);
         history.clients.insert(71, 1);
-        history.faults[0].must_serve = false;
         check_pass(&history);
     }
+}
+
+#[test]
+fn majority_must_serve_steadily() {
+    // A fault of `ticks` tenths of a second, with a write in each.
+    let during = |ticks: u64, is_served: fn(u64) -> bool| {
+        const TICK: u64 = 100_000_000;
+        let write = |tick: u64| {
+            let outcome = if is_served(tick) { done(0) } else { Outcome::Refused };
+            put((tick * TICK + 2, tick * TICK + 3), "a", &tick.to_string(), outcome)
+        };
+        let by_value = (0..ticks).map(write).chain([read((0, 1), Span::key("a"), 0, vec![])]).collect();
+        let faults = vec![Fault { until: ticks * TICK, must_serve: true, ..Fault::default() }];
+        History { by_value, faults, ..History::default() }
+    };
+    check_pass(&during(40, |tick| tick > 15));
+    check_pass(&during(300, |tick| !(100..150).contains(&tick)));
+    check_violation(&during(40, |_| false), "acknowledged no write");
+    check_violation(&during(300, |tick| tick == 299), "acknowledged 1 of 300");
+    check_violation(&during(300, |tick| tick % 30 < 12), "never served steadily");
+    check_violation(&during(300, |tick| tick < 50), "stopped acknowledging writes for 25 s");
+    check_unknown(&during(40, |tick| tick == 20), "too few writes");
+    check_unknown(&during(0, |_| true), "the majority got no write");
+}
+
+#[test]
+fn history_without_a_read_is_unknown() {
+    check_unknown(&History { by_value: four_writes(), ..History::default() }, "no acknowledged read");
+}
+
+#[test]
+fn fractured_read_is_caught_without_revisions() {
+    let seen = |kvs| {
+        let both = Action::Txn { conditions: vec![], writes: vec![set("a", "1"), set("b", "1")] };
+        let by_value = vec![operation((1, 4), both, done(0)), read((2, 3), Span::all(), 0, kvs)];
+        History { by_value, ..History::default() }
+    };
+    check_pass(&seen(vec![]));
+    check_pass(&seen(vec![kv("a", "1", 0, 0, 0), kv("b", "1", 0, 0, 0)]));
+    check_violation(&seen(vec![kv("a", "1", 0, 0, 0)]), "keyspace is not linearizable");
 }
 
 #[test]

@@ -38,6 +38,10 @@ fn log_format_is_read() {
     check(&(read("1") + &log(&["1 :invoke :cas [1 2]", "1 :fail :cas [1 2]"])), "not linearizable");
     check(&(read("1") + &log(&["1 :invoke :cas [1 2]", "1 :fail :cas :timed-out"])), "pass");
     check(&log(&write), "unknown");
+    check(
+        &log(&["0 :invoke :write 1", "0 :ok :write 1"]),
+        "unknown: the history contains no acknowledged read",
+    );
     check("", "unknown");
     check("hello", "error: line 1");
 }

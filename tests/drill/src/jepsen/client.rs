@@ -136,10 +136,11 @@ impl Client {
     }
 
     pub(super) fn record(&self, called: u64, action: Action, outcome: Outcome) {
-        let returned = (outcome != Outcome::Open).then(|| self.now());
+        let now = self.now();
+        let returned = (outcome != Outcome::Open).then_some(now);
         let operation = Operation { client: self.id, called, returned, action, outcome };
-        if matches!(operation.action, Action::Txn { .. }) {
-            self.shared.recorder.observe(self.member, called, true, operation.is_acknowledged());
+        if matches!(&operation.action, Action::Txn { writes, .. } if !writes.is_empty()) {
+            self.shared.recorder.observe(self.member, called..now, true, operation.is_acknowledged());
         }
         self.shared.recorder.history().operations.push(operation);
     }

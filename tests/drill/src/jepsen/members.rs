@@ -1,19 +1,26 @@
 //! The store members that `xebec jepsen` starts. Xebec and etcd take the same flags.
+//!
+//! A member may exit only when it is stopped, or with an [`Excuse`]. Any other exit, also that of a restart, ends the run
+//! with a violation.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use checker::{Finding, Verdict};
 use etcd_client::Client as Etcd;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use network::{Links, Namespace};
+use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
+use rand::rngs::StdRng;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -21,16 +28,46 @@ use tokio::task::JoinSet;
 use super::client::{Shared, attempt, connect};
 use super::proxy::{Conditions, forward};
 use super::watchers::leads;
-use crate::nemesis::process::Clocks;
-use crate::nemesis::{Link, RESTART_WAIT, Target};
+use crate::nemesis::power::Durable;
+use crate::nemesis::process::{self, Clocks, DiskFault};
+use crate::nemesis::{Excuse, Link, RESTART_WAIT, Target};
 use crate::recorder::wait_until;
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
+/// How often a member with damaged data may refuse to start before it is replaced.
+const DAMAGED_STARTS_MAX: u32 = 3;
+/// How long members keep writing before a power cut, while none of their syncs returns.
+const UNSYNCED_TIME: Duration = Duration::from_millis(300);
+/// The size of the values that are written during a power cut. The workloads' own rarely span two sectors.
+const TORN_VALUE_BYTES: usize = 12 << 10;
+
+/// How members are run.
+pub(super) struct Setup {
+    binary: PathBuf,
+    is_etcd: bool,
+    count: usize,
+    /// Flags in addition to names, addresses and directories.
+    pub(super) flags: &'static [&'static str],
+    pub(super) skews_clocks: bool,
+    /// The time that is added to every sync.
+    pub(super) fsync_delay: Duration,
+}
+
+impl Setup {
+    /// Describes `count` members with default settings.
+    pub(super) fn new(binary: &Path, is_etcd: bool, count: usize) -> Setup {
+        let binary = binary.to_owned();
+        Setup { binary, is_etcd, count, flags: &[], skews_clocks: false, fsync_delay: Duration::ZERO }
+    }
+}
 
 #[derive(Default)]
 struct Process {
     child: Option<Child>,
+    /// The signal with which the child was stopped.
+    signal: Option<Signal>,
+    excuse: Option<Excuse>,
     /// Whether the member was added to a running cluster.
     has_rejoined: bool,
     is_wiped: bool,
@@ -50,14 +87,26 @@ impl Process {
     fn is_running(&mut self) -> bool {
         self.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
+
+    /// Returns the status with which the child has exited, unless that was expected.
+    fn unexpected_exit(&mut self) -> Option<ExitStatus> {
+        let status = self.child.as_mut()?.try_wait().ok()??;
+        // etcd raises SIGTERM again once it has shut down.
+        let is_by_signal = self.signal.is_some_and(|signal| status.signal() == Some(signal as i32));
+        let is_graceful = self.signal == Some(Signal::SIGTERM) && status.success();
+        (!is_by_signal && !is_graceful && self.excuse.is_none()).then_some(status)
+    }
 }
 
 /// A cluster of store members. Torn down on drop.
 pub(super) struct Members {
-    binary: PathBuf,
-    is_etcd: bool,
+    setup: Setup,
     namespaces: Vec<Namespace>,
     processes: Mutex<Vec<Process>>,
+    /// The number of processes that were started.
+    starts: AtomicUsize,
+    /// The first unexpected exit.
+    violation: OnceLock<Verdict>,
     conditions: watch::Sender<Conditions>,
     clocks: Option<Clocks>,
     pub(super) clients: Vec<Etcd>,
@@ -80,16 +129,22 @@ fn name(member: usize) -> String {
 }
 
 impl Members {
-    pub(super) async fn start(
-        binary: &Path,
-        is_etcd: bool,
-        count: usize,
-        skews_clocks: bool,
-    ) -> Result<Members> {
+    /// Starts the members, and waits until all of them serve.
+    pub(super) async fn up(setup: Setup) -> Result<Members> {
+        let members = Box::pin(Members::create(setup)).await?;
+        let is_ready = members.recover(RESTART_WAIT).await.context("the members did not start")?;
+        ensure!(is_ready, "the members did not start; the log of m1 ends with:\n{}", members.log_tail(0));
+        Ok(members)
+    }
+
+    /// Creates the network, but starts no member.
+    pub(super) async fn create(setup: Setup) -> Result<Members> {
         let dir = tempfile::Builder::new().prefix("xebec-jepsen-").tempdir()?;
+        let (count, skews_clocks) = (setup.count, setup.skews_clocks);
         let mut members = Members {
-            binary: binary.to_owned(),
-            is_etcd,
+            setup,
+            starts: AtomicUsize::new(0),
+            violation: OnceLock::new(),
             namespaces: Vec::new(),
             processes: Mutex::new((0..count).map(|_| Process::default()).collect()),
             conditions: watch::Sender::new(Conditions::default()),
@@ -123,11 +178,32 @@ impl Members {
                 ));
             }
         }
-        (0..count).try_for_each(|member| members.spawn(member))?;
-        let is_ready = wait_until(RESTART_WAIT, async || members.all_serve().await).await;
-        ensure!(is_ready, "the members did not start; the log of m1 ends with:\n{}", members.log_tail(0));
-        members.processes.lock().iter_mut().for_each(|process| process.starts = 0);
         Ok(members)
+    }
+
+    /// Fails if a member has exited unexpectedly.
+    pub(super) fn check_exits(&self) -> Result<()> {
+        for (member, process) in self.processes.lock().iter_mut().enumerate() {
+            let Some(status) = process.unexpected_exit() else { continue };
+            let event = match process.signal {
+                Some(Signal::SIGTERM) => "did not stop cleanly",
+                None if process.starts > 0 => "failed to start",
+                _ => "exited by itself",
+            };
+            let (what, log) = (format!("{} {event} ({status})", name(member)), self.log_tail(member));
+            self.violation.get_or_init(|| Verdict::violation(&what, &log));
+            bail!("{what}; its log ends with:\n{log}");
+        }
+        Ok(())
+    }
+
+    /// Returns the verdict on all exits so far.
+    pub(super) fn finding(&self) -> Finding {
+        // The verdict has the error.
+        let _ = self.check_exits();
+        let evidence = format!("{} starts", self.starts.load(Ordering::Relaxed));
+        let verdict = self.violation.get().cloned().unwrap_or(Verdict::Pass);
+        Finding::new("members start, and exit only when stopped", evidence, verdict)
     }
 
     fn data_dir(&self, member: usize) -> PathBuf {
@@ -148,10 +224,16 @@ impl Members {
         let (client, peer) = (url(member, CLIENT_PORT), url(member, PEER_PORT));
         let log =
             File::options().create(true).append(true).open(self.data_dir(member).with_extension("log"))?;
-        let mut command = Command::new(&self.binary);
+        let Setup { binary, is_etcd, flags, fsync_delay, .. } = &self.setup;
+        let mut command = if fsync_delay.is_zero() {
+            Command::new(binary)
+        } else {
+            process::on_slow_disk(binary, *fsync_delay)
+        };
         command
-            .args((!self.is_etcd).then_some("store"))
-            .args(["--name", &name(member), "--snapshot-count", "100", "--initial-cluster", &all.join(",")])
+            .args((!is_etcd).then_some("store"))
+            .args(*flags)
+            .args(["--name", &name(member), "--initial-cluster", &all.join(",")])
             .args(["--initial-cluster-state", if process.has_rejoined { "existing" } else { "new" }])
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer, "--data-dir"])
@@ -164,8 +246,12 @@ impl Members {
             clocks.preload(&mut command);
         }
         let child = self.namespaces[member].run(|| command.spawn())?;
-        process.child = Some(child.with_context(|| format!("failed to start {}", self.binary.display()))?);
+        process.child =
+            Some(child.with_context(|| format!("failed to start {}", command.get_program().display()))?);
+        process.signal = None;
+        process.excuse.take_if(|excuse| *excuse == Excuse::DiskErrors);
         process.starts += 1;
+        self.starts.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -177,6 +263,14 @@ impl Members {
             attempt(etcd.status()).await.filter(|status| !status.is_learner())
         });
         join_all(serves).await.iter().all(Option::is_some)
+    }
+
+    /// Returns once the other members have applied all changes so far. etcd exits if it joins through one that has not.
+    async fn await_others(&self, member: usize) -> Option<()> {
+        for (_, etcd) in self.clients.iter().enumerate().filter(|(other, _)| *other != member) {
+            attempt(etcd.clone().get("health", None)).await?;
+        }
+        Some(())
     }
 
     /// Tries to remove a wiped member and add it again. Returns `None` if it has to be repeated.
@@ -202,12 +296,13 @@ impl Members {
         if is_running {
             return Ok(());
         }
+        self.check_exits()?;
         if is_wiped {
-            if self.replace(member).await.is_none() {
+            if self.replace(member).await.is_none() || self.await_others(member).await.is_none() {
                 return Ok(());
             }
             self.processes.lock()[member] = Process { has_rejoined: true, ..Process::default() };
-        } else if starts >= 3 {
+        } else if starts >= DAMAGED_STARTS_MAX {
             // A member that detects damage refuses to start, and an operator would replace it.
             if let Some(run) = self.run.get() {
                 run.recorder.note(format!(
@@ -235,11 +330,58 @@ impl Target for Members {
     }
 
     fn wal_dir(&self, member: usize) -> Result<PathBuf> {
-        Ok(self.data_dir(member).join(if self.is_etcd { "member/wal" } else { "log" }))
+        Ok(self.data_dir(member).join(if self.setup.is_etcd { "member/wal" } else { "log" }))
     }
 
     fn clocks(&self) -> Option<&Clocks> {
         self.clocks.as_ref()
+    }
+
+    async fn stop(&self, member: usize, signal: Signal) -> Result<()> {
+        self.check_exits()?;
+        self.processes.lock()[member].signal = Some(signal);
+        process::end(self.pid(member)?, signal).await
+    }
+
+    fn start(&self, member: usize) -> Result<()> {
+        // The process has ended, but a tracer may not have released it yet.
+        if let Some(child) = &mut self.processes.lock()[member].child {
+            child.wait()?;
+        }
+        self.check_exits()?;
+        self.spawn(member)
+    }
+
+    fn excuse(&self, member: usize, excuse: Excuse) {
+        self.processes.lock()[member].excuse = Some(excuse);
+    }
+
+    async fn cut_power(&self, random: &mut StdRng) -> Result<String> {
+        self.check_exits()?;
+        let members = 0..self.setup.count;
+        let pids: Vec<Pid> = members.clone().map(|member| self.pid(member)).collect::<Result<_>>()?;
+        try_join_all(pids.iter().copied().map(process::pause)).await?;
+        let mut writes = JoinSet::new();
+        for etcd in &self.clients {
+            let mut kv = etcd.kv_client();
+            writes.spawn(async move { attempt(kv.put("torn", vec![b'x'; TORN_VALUE_BYTES], None)).await });
+        }
+        let disks: Vec<Durable> =
+            members.clone().map(|member| Durable::copy(&self.data_dir(member))).collect::<Result<_>>()?;
+        let hung = try_join_all(pids.iter().copied().map(DiskFault::hang)).await?;
+        pids.iter().try_for_each(|pid| process::signal(*pid, Signal::SIGCONT))?;
+        tokio::time::sleep(UNSYNCED_TIME).await;
+        // The syncs are released only once no member can act on their return.
+        pids.iter().try_for_each(|pid| process::signal(*pid, Signal::SIGKILL))?;
+        self.processes.lock().iter_mut().for_each(|process| process.signal = Some(Signal::SIGKILL));
+        drop(hung);
+        try_join_all(pids.iter().copied().map(process::await_exit)).await?;
+        let mut losses = Vec::new();
+        for (member, disk) in members.zip(disks) {
+            let (lost, unsynced) = disk.tear(random)?;
+            losses.push(format!("{} {lost} of {unsynced}", name(member)));
+        }
+        Ok(format!("unsynced sectors lost: {}", losses.join(", ")))
     }
 
     async fn partition(&self, links: &[Link]) -> Result<()> {
@@ -278,6 +420,7 @@ impl Target for Members {
     }
 
     async fn wipe(&self, member: usize) -> Result<()> {
+        self.check_exits()?;
         let process = &mut self.processes.lock()[member];
         process.kill();
         process.is_wiped = true;
@@ -291,7 +434,10 @@ impl Target for Members {
                 self.revive(member).await?;
             }
             if self.all_serve().await {
-                self.processes.lock().iter_mut().for_each(|process| process.starts = 0);
+                for process in self.processes.lock().iter_mut() {
+                    process.starts = 0;
+                    process.excuse = None;
+                }
                 return Ok(true);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

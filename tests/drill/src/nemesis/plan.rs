@@ -1,5 +1,6 @@
 //! The kinds of fault, and the choice of their victims. This module only decides; [`super`] acts.
 
+use std::fmt::{self, Display, Formatter};
 use std::str::FromStr;
 
 use rand::Rng;
@@ -33,11 +34,15 @@ pub enum Nemesis {
     DiskError,
     Corrupt,
     Transfer,
+    KillMajority,
+    KillAll,
+    PowerCut,
+    SlowDisks,
 }
 
 impl Nemesis {
     /// Every nemesis, with its name and what it does.
-    pub const ALL: [(Nemesis, &str, &str); 18] = [
+    pub const ALL: [(Nemesis, &str, &str); 22] = [
         (Nemesis::Kill, "kill", "SIGKILL"),
         (Nemesis::Pause, "pause", "SIGSTOP"),
         (Nemesis::Restart, "restart", "SIGTERM and restart"),
@@ -56,7 +61,29 @@ impl Nemesis {
         (Nemesis::DiskError, "disk-error", "EIO"),
         (Nemesis::Corrupt, "corrupt", "flip a WAL bit and kill"),
         (Nemesis::Transfer, "transfer", "hand over the leadership"),
+        (Nemesis::KillMajority, "kill-majority", "SIGKILL a majority"),
+        (Nemesis::KillAll, "kill-all", "SIGKILL all"),
+        (Nemesis::PowerCut, "power-cut", "cut the power of all"),
+        (Nemesis::SlowDisks, "slow-disks", "200 ms fsync everywhere"),
     ];
+
+    /// Returns what the nemesis takes control of.
+    fn controls(self) -> &'static [Control] {
+        use Nemesis::*;
+        match self {
+            Delay => &[Control::Latency],
+            SlowDisk | SlowDisks => &[Control::Disks],
+            Clock => &[Control::Clocks],
+            Compact => &[Control::History],
+            Isolate | Partition | Majority | OneWay | Ring | Flapping => &[Control::Links],
+            Kill | KillMajority | KillAll | Pause | Restart | Member | Corrupt | Transfer => {
+                &[Control::Processes]
+            }
+            PowerCut => &[Control::Processes, Control::Disks],
+            // The fault begins with a sync, which a member that is cut off may never make.
+            FullDisk | DiskError => &[Control::Processes, Control::Disks, Control::Links],
+        }
+    }
 
     fn entry(self) -> (Nemesis, &'static str, &'static str) {
         Nemesis::ALL[self as usize]
@@ -73,6 +100,80 @@ impl FromStr for Nemesis {
 
     fn from_str(name: &str) -> Result<Nemesis, UnknownName> {
         names::find("nemesis", &Nemesis::ALL.map(|entry| (entry.0, entry.1)), name)
+    }
+}
+
+/// What only one nemesis can control at a time, in the order in which overlapping faults begin: first those that need a
+/// cluster that serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Control {
+    Disks,
+    Latency,
+    Clocks,
+    History,
+    Links,
+    Processes,
+}
+
+/// One nemesis, or several that are in effect at once, written as `slow-disks+kill`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Combination(Vec<Nemesis>);
+
+/// Why a name is no [`Combination`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidCombination {
+    /// A part is not a nemesis.
+    #[error(transparent)]
+    Unknown(#[from] UnknownName),
+    /// Two parts control the same thing.
+    #[error("{0} and {1} cannot overlap; combine at most one fault each of processes, disks and links")]
+    Conflict(&'static str, &'static str),
+}
+
+impl Combination {
+    /// Returns every nemesis alone, and the overlaps that hurt most: a failure on a cluster that is already impaired.
+    pub fn all() -> Vec<Combination> {
+        use Nemesis::*;
+        let overlaps: [&[Nemesis]; 6] = [
+            &[SlowDisks, Kill],
+            &[SlowDisks, Isolate],
+            &[SlowDisks, Delay, Pause],
+            &[Delay, PowerCut],
+            &[Partition, Kill],
+            &[Flapping, KillAll],
+        ];
+        let alone = Nemesis::ALL.map(|entry| Combination(vec![entry.0]));
+        alone.into_iter().chain(overlaps.map(|overlap| Combination(overlap.to_vec()))).collect()
+    }
+
+    /// Returns the nemeses in the order in which they begin.
+    pub fn nemeses(&self) -> &[Nemesis] {
+        &self.0
+    }
+}
+
+impl FromStr for Combination {
+    type Err = InvalidCombination;
+
+    fn from_str(name: &str) -> Result<Combination, InvalidCombination> {
+        let mut nemeses: Vec<Nemesis> = Vec::new();
+        for part in name.split('+') {
+            let nemesis: Nemesis = part.parse()?;
+            let conflicts =
+                |other: &&Nemesis| other.controls().iter().any(|one| nemesis.controls().contains(one));
+            if let Some(other) = nemeses.iter().find(conflicts) {
+                return Err(InvalidCombination::Conflict(other.name(), nemesis.name()));
+            }
+            nemeses.push(nemesis);
+        }
+        nemeses.sort_by_key(|nemesis| nemesis.controls()[0]);
+        Ok(Combination(nemeses))
+    }
+}
+
+impl Display for Combination {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.iter().map(|nemesis| nemesis.name()).collect::<Vec<_>>().join("+"))
     }
 }
 
@@ -129,9 +230,47 @@ fn neighbors(members: usize, links: &[Link], member: usize) -> impl Iterator<Ite
 }
 
 /// Returns the members that cannot reach a member that has a quorum.
-pub(crate) fn minorities(members: usize, links: &[Link]) -> Vec<usize> {
+fn minorities(members: usize, links: &[Link]) -> Vec<usize> {
     let has_quorum = |member: usize| neighbors(members, links, member).count() > members / 2;
     (0..members).filter(|member| !neighbors(members, links, *member).any(has_quorum)).collect()
+}
+
+/// What must hold while some faults are in effect together.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Expectation {
+    /// The members that run but cannot reach a quorum.
+    pub(crate) minority: Vec<usize>,
+    /// Whether a quorum remains.
+    pub(crate) has_quorum: bool,
+}
+
+impl Expectation {
+    pub(crate) fn of(members: usize, plans: &[Plan]) -> Expectation {
+        // The links that never work, and those that cannot be relied on. A member that is down has none.
+        let (mut cut, mut unreliable, mut down) = (Vec::new(), Vec::new(), Vec::new());
+        let mut has_failures = false;
+        for plan in plans {
+            let failed = plan.failed(members);
+            let links =
+                [plan.links.clone(), links_where(members, |a, b| failed.contains(&a) || failed.contains(&b))];
+            has_failures |= !failed.is_empty();
+            unreliable.extend(links.concat());
+            if !matches!(plan.nemesis, Nemesis::Flapping | Nemesis::FullDisk | Nemesis::DiskError) {
+                cut.extend(links.concat());
+                down.extend(failed.iter().copied());
+            }
+        }
+        let has_quorum = (0..members).any(|member| {
+            let group: Vec<usize> = neighbors(members, &unreliable, member).collect();
+            // If members have failed as well, the only one that reaches a quorum may have too short a log to win.
+            let is_connected =
+                unreliable.iter().all(|(from, to)| !group.contains(from) || !group.contains(to));
+            group.len() > members / 2 && (is_connected || !has_failures)
+        });
+        let mut minority = minorities(members, &cut);
+        minority.retain(|member| !down.contains(member));
+        Expectation { minority, has_quorum }
+    }
 }
 
 /// One fault to inject.
@@ -145,6 +284,17 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// Returns the members that are out of service until the fault is healed.
+    pub(crate) fn failed(&self, members: usize) -> &[usize] {
+        use Nemesis::*;
+        match self.nemesis {
+            Kill | KillMajority | Pause | Restart | Member | Corrupt | FullDisk | DiskError => &self.victims,
+            // A bare majority returns at once, and must serve without the others.
+            KillAll | PowerCut => &self.victims[members / 2 + 1..],
+            _ => &[],
+        }
+    }
+
     /// Plans a fault that hits `victim`, or a group around it.
     pub(crate) fn new(nemesis: Nemesis, names: &[String], victim: usize, random: &mut StdRng) -> Plan {
         let (members, name) = (names.len(), |member: usize| names[member].clone());
@@ -179,7 +329,13 @@ impl Plan {
             }
             Nemesis::Majority => (order[..members / 2].to_vec(), separate(members, &order[..members / 2])),
             Nemesis::Flapping => (vec![victim], Shape::Isolate(victim).links(members)),
-            Nemesis::Delay | Nemesis::Compact => ((0..members).collect(), Vec::new()),
+            Nemesis::KillMajority => (order[..=members / 2].to_vec(), Vec::new()),
+            Nemesis::KillAll | Nemesis::PowerCut => {
+                let returning: Vec<String> = order[..=members / 2].iter().copied().map(name).collect();
+                let description = format!("{}, and start only {}", nemesis.entry().2, returning.join(", "));
+                return Plan { nemesis, victims: order, links: Vec::new(), description };
+            }
+            Nemesis::Delay | Nemesis::Compact | Nemesis::SlowDisks => ((0..members).collect(), Vec::new()),
             _ => (vec![victim], Vec::new()),
         };
         let listed: Vec<String> = victims.iter().copied().map(name).collect();
@@ -221,5 +377,28 @@ mod tests {
         for (nemesis, ..) in Nemesis::ALL {
             assert_eq!(nemesis.name().parse(), Ok(nemesis));
         }
+        for combination in Combination::all() {
+            assert_eq!(combination.to_string().parse(), Ok(combination));
+        }
+        assert_eq!("kill+pause".parse::<Combination>(), Err(InvalidCombination::Conflict("kill", "pause")));
+    }
+
+    #[test]
+    fn overlapping_faults_are_judged_together() {
+        let names = ["a", "b", "c"].map(str::to_owned);
+        let check = |faults: &[(Nemesis, usize)], minority: usize, has_quorum: bool| {
+            let mut random = StdRng::seed_from_u64(1);
+            let plan =
+                |(nemesis, victim): &(Nemesis, usize)| Plan::new(*nemesis, &names, *victim, &mut random);
+            let expected = Expectation::of(3, &faults.iter().map(plan).collect::<Vec<_>>());
+            assert_eq!((expected.minority.len(), expected.has_quorum), (minority, has_quorum), "{faults:?}");
+        };
+        check(&[(Nemesis::SlowDisks, 0), (Nemesis::Kill, 0)], 0, true);
+        check(&[(Nemesis::Isolate, 0), (Nemesis::Kill, 0)], 0, true);
+        check(&[(Nemesis::Isolate, 0), (Nemesis::Kill, 1)], 2, false);
+        check(&[(Nemesis::Flapping, 0), (Nemesis::Kill, 1)], 0, false);
+        check(&[(Nemesis::KillMajority, 0)], 1, false);
+        check(&[(Nemesis::PowerCut, 0)], 0, true);
+        check(&[(Nemesis::Ring, 0)], 0, true);
     }
 }

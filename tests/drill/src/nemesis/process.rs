@@ -14,6 +14,8 @@ use rand::rngs::StdRng;
 
 use crate::recorder::wait_until;
 
+/// The system calls by which a process makes data durable.
+const SYNC_CALLS: &str = "fsync,fdatasync,sync_file_range,msync,syncfs";
 /// Maximum wait for a signal or a tracer to take effect.
 const EFFECT_WAIT: Duration = Duration::from_secs(30);
 
@@ -58,9 +60,13 @@ pub(crate) async fn pause(pid: Pid) -> Result<()> {
 /// Sends a signal and waits until the process has exited.
 pub(crate) async fn end(pid: Pid, with: Signal) -> Result<()> {
     signal(pid, with)?;
+    await_exit(pid).await.with_context(|| format!("{with} had no effect"))
+}
+
+pub(crate) async fn await_exit(pid: Pid) -> Result<()> {
     ensure!(
         wait_until(EFFECT_WAIT, async || is_in_state(pid, &['Z', 'X'])).await,
-        "process {pid} did not exit on {with}"
+        "process {pid} did not exit"
     );
     Ok(())
 }
@@ -72,25 +78,38 @@ pub(crate) struct DiskFault {
 }
 
 impl DiskFault {
-    /// Applies `action`, in the syntax of `strace --inject`.
+    /// Applies `action`, in the syntax of `strace --inject`, and waits until it has had an effect.
     pub(crate) async fn start(pid: Pid, action: &str) -> Result<DiskFault> {
-        const CALLS: &str = "fsync,fdatasync,fallocate";
+        let fault = DiskFault::attach(pid, "fsync,fdatasync,fallocate", action)?;
+        ensure!(
+            wait_until(EFFECT_WAIT, async || fault.hits() > 0).await,
+            "strace injected no fault into process {pid}"
+        );
+        Ok(fault)
+    }
+
+    /// Keeps every further sync of a paused process from beginning, until the fault is dropped.
+    pub(crate) async fn hang(pid: Pid) -> Result<DiskFault> {
+        const HOUR_MICROS: u64 = 3_600_000_000;
+        let fault = DiskFault::attach(pid, SYNC_CALLS, &format!("delay_enter={HOUR_MICROS}"))?;
+        let is_traced =
+            async || per_thread(pid, "status").iter().all(|status| !status.contains("TracerPid:\t0\n"));
+        ensure!(wait_until(EFFECT_WAIT, is_traced).await, "strace did not attach to process {pid}");
+        Ok(fault)
+    }
+
+    fn attach(pid: Pid, calls: &str, action: &str) -> Result<DiskFault> {
         let log = tempfile::NamedTempFile::new()?;
         let tracer = tokio::process::Command::new("strace")
-            .args(["-f", "-qq", "-p", &pid.to_string(), "-e", &format!("trace={CALLS}")])
-            .args(["-e", &format!("inject={CALLS}:{action}"), "-o"])
+            .args(["-f", "-qq", "-p", &pid.to_string(), "-e", &format!("trace={calls}")])
+            .args(["-e", &format!("inject={calls}:{action}"), "-o"])
             .arg(log.path())
             .stdin(Stdio::null())
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()
             .context("failed to start strace: install the strace package")?;
-        let fault = DiskFault { tracer, log };
-        ensure!(
-            wait_until(EFFECT_WAIT, async || fault.hits() > 0).await,
-            "strace injected no fault into process {pid}"
-        );
-        Ok(fault)
+        Ok(DiskFault { tracer, log })
     }
 
     fn hits(&self) -> usize {
@@ -106,6 +125,25 @@ impl DiskFault {
             let _ = tokio::time::timeout(EFFECT_WAIT, self.tracer.wait()).await;
         }
     }
+}
+
+/// Returns a command that runs `program` with `delay` added to each of its syncs, under the process ID of the command.
+/// Unlike a [`DiskFault`], it applies from the start, and other system calls run at full speed.
+pub(crate) fn on_slow_disk(program: &Path, delay: Duration) -> Command {
+    let mut command = Command::new("strace");
+    command.args([
+        "-D",
+        "-f",
+        "--seccomp-bpf",
+        "-qq",
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=fsync,fdatasync",
+        "-e",
+    ]);
+    command.arg(format!("inject=fsync,fdatasync:delay_exit={}", delay.as_micros())).arg(program);
+    command
 }
 
 /// A preloaded library that adds an adjustable offset to each process's wall clock.

@@ -1,0 +1,384 @@
+//! `xebec bench outages`: how long writes stop on slow disks and slow links, with default settings, beside etcd.
+//!
+//! Each row is a cluster of three members. Clients write to every member at a fixed rate, without waiting for earlier
+//! responses, so that a request that hangs does not delay the sight of a recovery. Rows mostly wait, and run side by
+//! side.
+
+use std::fmt::{self, Display, Formatter};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use etcd_client::Client as Etcd;
+use futures::future::{join_all, try_join_all};
+use nix::sys::signal::Signal;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
+
+use super::client::attempt;
+use super::members::{Members, Setup};
+use crate::nemesis::Target;
+use crate::recorder::{Printer, interrupted, wait_until};
+
+const MEMBERS: usize = 3;
+/// The time between two writes, which is the resolution of the outages.
+const WRITE_INTERVAL: Duration = Duration::from_millis(25);
+/// Longer than etcd's own limit of seven seconds, so that the server decides what fails.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after which a cluster counts as not serving.
+const SERVE_WAIT: Duration = Duration::from_secs(120);
+/// The time between a recovery and the next step.
+const CALM: Duration = Duration::from_secs(2);
+/// The time for requests to reach a member after clients have stopped choosing it.
+const ARRIVAL: Duration = Duration::from_millis(50);
+/// Disks count as fast up to this delay. On them, the median outage after a kill must stay below [`KILL_BUDGET`].
+const FAST_DISK: Duration = Duration::from_millis(1);
+const KILL_BUDGET: Duration = Duration::from_millis(700);
+
+/// The header of a table of [`Row::cells`].
+pub const COLUMNS: [&str; 9] = [
+    "CONDITION",
+    "SYSTEM",
+    "FORMS",
+    "RESTARTS",
+    "HOLD: ELECTIONS",
+    "FAILED",
+    "SIGTERM: P50/MAX",
+    "FAILED",
+    "KILL: P50/MAX",
+];
+
+/// What all members of a cluster are subject to, from their first start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// Every sync takes this much longer.
+    Fsync(Duration),
+    /// The round trip between two members takes this much longer.
+    RoundTrip(Duration),
+}
+
+impl Display for Condition {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Condition::Fsync(time) => write!(f, "fsync {} ms", time.as_millis()),
+            Condition::RoundTrip(time) => write!(f, "round trip {} ms", time.as_millis()),
+        }
+    }
+}
+
+/// The parameters of the table.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The `xebec` binary.
+    pub xebec: PathBuf,
+    /// The etcd binary to compare with, if any.
+    pub etcd: Option<PathBuf>,
+    /// The conditions, each of which gets a row for each binary.
+    pub conditions: Vec<Condition>,
+    /// How long the cluster must keep its leader.
+    pub hold: Duration,
+    /// How often the leader is restarted, and how often it is killed.
+    pub rounds: usize,
+}
+
+/// The measurements of one cluster. Those after a step that failed are missing.
+#[derive(Clone, Debug)]
+pub struct Row {
+    condition: Condition,
+    is_etcd: bool,
+    /// The time from the first start until every member has acknowledged a write.
+    forms: Option<Duration>,
+    /// The same after all members were killed.
+    restarts: Option<Duration>,
+    /// The terms that passed and the writes that failed without any fault.
+    hold: Option<(u64, usize)>,
+    /// The longest time without an acknowledged write, for each graceful restart of the leader.
+    graceful: Vec<Duration>,
+    /// The writes that failed in graceful restarts of leaders and followers. Those sent to a member between its signal
+    /// and its return do not count: a client would have chosen another.
+    graceful_failures: usize,
+    /// The longest time without an acknowledged write, for each kill of the leader.
+    kills: Vec<Duration>,
+    /// Why a step failed.
+    problem: Option<String>,
+}
+
+fn median(times: &[Duration]) -> Option<Duration> {
+    let mut sorted = times.to_vec();
+    sorted.sort();
+    sorted.get(sorted.len() / 2).copied()
+}
+
+impl Row {
+    fn system(&self) -> &'static str {
+        if self.is_etcd { "etcd" } else { "xebec" }
+    }
+
+    /// Returns the row of a table with the header [`COLUMNS`].
+    pub fn cells(&self) -> Vec<String> {
+        let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
+        let spread = |times: &[Duration]| {
+            Some(format!("{:.2}/{:.2} s", median(times)?.as_secs_f64(), times.iter().max()?.as_secs_f64()))
+        };
+        let measured = [
+            self.forms.map(seconds),
+            self.restarts.map(seconds),
+            self.hold.map(|(elections, _)| elections.to_string()),
+            self.hold.map(|(_, failed)| failed.to_string()),
+            spread(&self.graceful),
+            (!self.graceful.is_empty()).then(|| self.graceful_failures.to_string()),
+            spread(&self.kills),
+        ];
+        let mut cells = vec![self.condition.to_string(), self.system().to_owned()];
+        cells.extend(measured.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+        cells
+    }
+
+    /// Returns the step that failed, if any, and for Xebec every result that misses its goal.
+    pub fn remarks(&self) -> Vec<String> {
+        let mut remarks = Vec::from_iter(self.problem.clone());
+        if !self.is_etcd {
+            if self.hold.is_some_and(|(elections, _)| elections > 0) {
+                remarks.push("did not keep its leader".to_owned());
+            }
+            let is_fast = matches!(self.condition, Condition::Fsync(time) if time <= FAST_DISK);
+            if is_fast && self.graceful_failures > 0 {
+                remarks.push("graceful restarts failed requests".to_owned());
+            }
+            if is_fast && median(&self.kills).is_some_and(|outage| outage >= KILL_BUDGET) {
+                remarks.push(format!("the median outage after a kill is not below {KILL_BUDGET:?}"));
+            }
+        }
+        remarks.into_iter().map(|remark| format!("{}, {}: {remark}", self.condition, self.system())).collect()
+    }
+
+    /// Returns whether this row is etcd's, or meets all goals.
+    pub fn passes(&self) -> bool {
+        self.is_etcd || self.remarks().is_empty()
+    }
+}
+
+/// Measures all rows at once, and narrates their progress to `print`.
+pub fn run(options: &Options, print: &Printer) -> Result<Vec<Row>> {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for condition in options.conditions.iter().copied() {
+            threads.push(scope.spawn(move || run_row(options, condition, None, print)));
+            if let Some(etcd) = &options.etcd {
+                threads.push(scope.spawn(move || run_row(options, condition, Some(etcd), print)));
+            }
+        }
+        threads
+            .into_iter()
+            .map(|thread| thread.join().map_err(|_| anyhow!("a measurement panicked"))?)
+            .collect()
+    })
+}
+
+fn run_row(options: &Options, condition: Condition, etcd: Option<&PathBuf>, print: &Printer) -> Result<Row> {
+    let mut setup = Setup::new(etcd.unwrap_or(&options.xebec), etcd.is_some(), MEMBERS);
+    let mut delay = Duration::ZERO;
+    match condition {
+        Condition::Fsync(time) => setup.fsync_delay = time,
+        Condition::RoundTrip(time) => delay = time / 2,
+    }
+    let mut row = Row {
+        condition,
+        is_etcd: etcd.is_some(),
+        forms: None,
+        restarts: None,
+        hold: None,
+        graceful: Vec::new(),
+        graceful_failures: 0,
+        kills: Vec::new(),
+        problem: None,
+    };
+    let name = format!("{condition}, {}", row.system());
+    let narrate = |step: &str| print(&format!("{name}: {step}"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(async {
+        let members = Box::pin(Members::create(setup)).await?;
+        members.delay(delay)?;
+        let load = Load::start(&members);
+        tokio::select! {
+            outcome = Box::pin(measure(&load, options, &mut row, &narrate)) => Ok(outcome),
+            () = interrupted() => Err(anyhow!("interrupted")),
+        }
+    })?;
+    row.problem = outcome.err().map(|error| format!("{error:#}"));
+    narrate(row.problem.as_deref().unwrap_or("done"));
+    Ok(row)
+}
+
+async fn measure(load: &Load<'_>, options: &Options, row: &mut Row, narrate: &dyn Fn(&str)) -> Result<()> {
+    let (members, all) = (load.members, Vec::from_iter(0..MEMBERS));
+    row.forms = Some(load.start_members(&all).await.context("did not form")?);
+    load.settle().await;
+    try_join_all(all.iter().map(|member| members.stop(*member, Signal::SIGKILL))).await?;
+    row.restarts = Some(load.start_members(&all).await.context("did not restart")?);
+
+    narrate("holding its leader");
+    load.settle().await;
+    let before = term(members).await?;
+    sleep(options.hold).await;
+    row.hold = Some((term(members).await?.saturating_sub(before), load.failures().await));
+
+    narrate("restarting members");
+    for _ in 0..options.rounds {
+        for offset in [0, 1] {
+            let member = (members.leader().await? + offset) % MEMBERS;
+            let outage = load.restart(member).await.context("failed in a graceful restart")?;
+            if offset == 0 {
+                row.graceful.push(outage);
+            }
+            row.graceful_failures += load.failures().await;
+            load.settle().await;
+        }
+    }
+
+    narrate("killing leaders");
+    for _ in 0..options.rounds {
+        let leader = members.leader().await?;
+        let killed = Instant::now();
+        members.stop(leader, Signal::SIGKILL).await?;
+        load.await_service(&[(leader + 1) % MEMBERS, (leader + 2) % MEMBERS], Instant::now())
+            .await
+            .context("did not fail over")?;
+        row.kills.push(load.outage(killed));
+        load.start_members(&[leader]).await.context("the killed leader did not return")?;
+        load.settle().await;
+    }
+    members.check_exits()
+}
+
+/// Returns the highest term of any member.
+async fn term(members: &Members) -> Result<u64> {
+    let statuses =
+        join_all(members.clients.iter().map(async |etcd| attempt(etcd.clone().status()).await)).await;
+    statuses
+        .into_iter()
+        .flatten()
+        .map(|status| status.raft_term())
+        .max()
+        .context("no member reports its term")
+}
+
+/// A write that has ended.
+struct Write {
+    member: usize,
+    called: Instant,
+    returned: Instant,
+    is_acknowledged: bool,
+    /// Whether it only probed a member that clients were avoiding.
+    is_probe: bool,
+}
+
+#[derive(Default)]
+struct Log {
+    /// The writes that have ended since the last [`Load::settle`].
+    writes: Vec<Write>,
+    /// The invocation times of the writes in flight.
+    pending: Vec<Instant>,
+    /// The member that is being restarted.
+    avoided: Option<usize>,
+}
+
+/// The clients of one cluster. They stop on drop.
+struct Load<'a> {
+    members: &'a Members,
+    log: Arc<Mutex<Log>>,
+    _task: JoinSet<()>,
+}
+
+async fn write_steadily(clients: Vec<Etcd>, log: Arc<Mutex<Log>>) {
+    let (mut ticks, mut writes) = (tokio::time::interval(WRITE_INTERVAL), JoinSet::new());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for (member, etcd) in clients.iter().enumerate().cycle() {
+        ticks.tick().await;
+        while writes.try_join_next().is_some() {}
+        let (mut kv, log, called) = (etcd.kv_client(), log.clone(), Instant::now());
+        let is_probe = log.lock().avoided == Some(member);
+        log.lock().pending.push(called);
+        writes.spawn(async move {
+            let response =
+                timeout(WRITE_TIMEOUT, Box::pin(kv.put(format!("load-{member}"), [b'x'; 256], None))).await;
+            let is_acknowledged = matches!(response, Ok(Ok(_)));
+            let mut log = log.lock();
+            log.pending.retain(|pending| *pending != called);
+            log.writes.push(Write { member, called, returned: Instant::now(), is_acknowledged, is_probe });
+        });
+    }
+}
+
+impl Load<'_> {
+    fn start(members: &Members) -> Load<'_> {
+        let (log, mut task) = (Arc::<Mutex<Log>>::default(), JoinSet::new());
+        task.spawn(write_steadily(members.clients.clone(), log.clone()));
+        Load { members, log, _task: task }
+    }
+
+    /// Waits until each of `members` has acknowledged a write that was invoked after `since`.
+    async fn await_service(&self, members: &[usize], since: Instant) -> Result<()> {
+        let serves = |member: &usize| {
+            let log = self.log.lock();
+            log.writes
+                .iter()
+                .any(|write| write.member == *member && write.called > since && write.is_acknowledged)
+        };
+        let is_over = async || members.iter().all(serves) || self.members.check_exits().is_err();
+        ensure!(wait_until(SERVE_WAIT, is_over).await, "no service within {SERVE_WAIT:?}");
+        self.members.check_exits()
+    }
+
+    /// Starts `members`, and returns the time until all of them served.
+    async fn start_members(&self, members: &[usize]) -> Result<Duration> {
+        let started = Instant::now();
+        members.iter().try_for_each(|member| self.members.start(*member))?;
+        self.await_service(members, started).await?;
+        Ok(started.elapsed())
+    }
+
+    /// Restarts a member gracefully, and returns the outage.
+    async fn restart(&self, member: usize) -> Result<Duration> {
+        self.log.lock().avoided = Some(member);
+        sleep(ARRIVAL).await;
+        let signaled = Instant::now();
+        self.members.stop(member, Signal::SIGTERM).await?;
+        self.start_members(&[member]).await?;
+        self.log.lock().avoided = None;
+        Ok(self.outage(signaled))
+    }
+
+    /// Returns the longest time without an acknowledgment, from `since` to the latest one.
+    fn outage(&self, since: Instant) -> Duration {
+        let (mut previous, mut longest) = (since, Duration::ZERO);
+        for write in
+            self.log.lock().writes.iter().filter(|write| write.is_acknowledged && write.returned > since)
+        {
+            longest = longest.max(write.returned - previous);
+            previous = write.returned;
+        }
+        longest
+    }
+
+    /// Waits for the writes that are in flight now.
+    async fn drain(&self) {
+        let now = Instant::now();
+        wait_until(SERVE_WAIT, async || self.log.lock().pending.iter().all(|called| *called > now)).await;
+    }
+
+    /// Returns the number of writes that have failed since the last [`Load::settle`], including those in flight now.
+    async fn failures(&self) -> usize {
+        self.drain().await;
+        self.log.lock().writes.iter().filter(|write| !write.is_acknowledged && !write.is_probe).count()
+    }
+
+    /// Lets the effects of the last step end, and forgets its writes.
+    async fn settle(&self) {
+        sleep(CALM).await;
+        self.drain().await;
+        self.log.lock().writes.clear();
+    }
+}
