@@ -33,7 +33,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-scale bench-upstream registry audit
+.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -49,7 +49,7 @@ build:
 	cargo build --profile $(PROFILE) --locked -p xebec
 
 # The fully optimized binary, which packages contain and benchmarks measure unless PROFILE is on the command line.
-release package bench-etcd bench-scale bench-upstream: PROFILE = release
+release package bench-etcd bench-outages bench-scale bench-upstream: PROFILE = release
 release: build
 
 # Builds a Debian package, a tarball and an OCI image in target/package/.
@@ -119,6 +119,12 @@ bench-etcd: build
 	@command -v strace >/dev/null || .ci/packages test
 	@[ -n "$$ETCD_BIN" ] || tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream etcd
 	$(XEBEC) bench store --etcd "$${ETCD_BIN:-$(CARGO_TARGET_DIR)/upstream/bin/etcd}" --dir $(BENCH_DIR) $(BENCH_FLAGS)
+
+# Measures write outages on slow disks and links beside etcd 3.7, or ETCD_BIN. BENCH_FLAGS="--hold 1m" is a short run.
+bench-outages: build
+	@command -v strace >/dev/null || .ci/packages test
+	@[ -n "$$ETCD_BIN" ] || tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream etcd
+	$(XEBEC) bench outages --etcd "$${ETCD_BIN:-$(CARGO_TARGET_DIR)/upstream/bin/etcd}" $(BENCH_FLAGS)
 
 # Benchmarks three masters with NODES hollow nodes and PODS preloaded pods, then kills the lease holder.
 bench-scale: build

@@ -4,6 +4,7 @@ pub mod ca_rotation;
 pub mod cluster_cas;
 pub mod dynamic_certificate;
 pub mod encryption_keys;
+pub mod etcd_tls;
 pub mod join_token;
 pub mod kubeconfig;
 pub mod node_cert_rotation;

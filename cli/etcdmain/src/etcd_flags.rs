@@ -1,67 +1,14 @@
-//! etcd flag compatibility: parsers for etcd's value formats, and the etcd flags that `xebec store` accepts
-//! but ignores, so that an existing unit file or static pod manifest works unchanged.
+//! Parsers for the formats of etcd's flag values.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
+use clap::ValueEnum;
 use cluster::flags::duration::duration;
 use store::Retention;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// Flags that tune etcd internals, configure logging, or enable behavior that is always on here. Flags that
-/// restrict access or locate data must never be listed: ignoring them would be unsafe.
-const IGNORED_FLAGS: &[&str] = &[
-    "backend-batch-interval",
-    "backend-batch-limit",
-    "backend-bbolt-freelist-type",
-    "enable-grpc-gateway",
-    "enable-log-rotation",
-    "experimental-compact-hash-check-enabled",
-    "experimental-compact-hash-check-time",
-    "experimental-compaction-batch-limit",
-    "experimental-compaction-sleep-interval",
-    "experimental-corrupt-check-time",
-    "experimental-initial-corrupt-check",
-    "experimental-warning-apply-duration",
-    "feature-gates",
-    "grpc-keepalive-interval",
-    "grpc-keepalive-min-time",
-    "grpc-keepalive-timeout",
-    "initial-election-tick-advance",
-    "log-level",
-    "log-outputs",
-    "log-rotation-config-json",
-    "logger",
-    "max-snapshots",
-    "max-wals",
-    "metrics",
-    "pre-vote",
-    "strict-reconfig-check",
-];
-/// Unsupported environment variables that restrict access or locate data or configuration.
-const UNSUPPORTED_ENV: &[&str] = &[
-    "ETCD_CLIENT_CERT_ALLOWED_HOSTNAME",
-    "ETCD_CLIENT_CRL_FILE",
-    "ETCD_CONFIG_FILE",
-    "ETCD_DISCOVERY",
-    "ETCD_DISCOVERY_SRV",
-    "ETCD_PEER_CERT_ALLOWED_CN",
-    "ETCD_PEER_CERT_ALLOWED_HOSTNAME",
-    "ETCD_PEER_CRL_FILE",
-    "ETCD_WAL_DIR",
-];
-
-/// Fails if one of the unsupported etcd environment variables is set.
-pub(crate) fn reject_unsupported_env(is_set: impl Fn(&str) -> bool) -> Result<()> {
-    match UNSUPPORTED_ENV.iter().find(|name| is_set(name)) {
-        Some(name) => {
-            bail!("{name} is set but is not supported by `xebec store`; unset it to continue")
-        }
-        None => Ok(()),
-    }
-}
 
 /// An `http` or `https` URL from an etcd flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,16 +42,10 @@ impl Url {
         found.next().with_context(|| format!("{} resolved to no addresses", self.authority))
     }
 
-    /// Resolves a URL that carries keys and values. Plain HTTP is only allowed on loopback addresses.
-    pub(crate) async fn resolve(&self) -> Result<SocketAddr> {
-        let address = self.lookup().await?;
-        ensure!(
-            self.tls || address.ip().is_loopback(),
-            "http://{} would expose unencrypted data to the network; use https (plain http is only allowed on \
-             loopback addresses)",
-            self.authority
-        );
-        Ok(address)
+    /// Returns the host name or address, without the brackets of IPv6.
+    pub(crate) fn host(&self) -> &str {
+        let host = self.authority.rsplit_once(':').map_or(self.authority.as_str(), |(host, _)| host);
+        host.trim_matches(['[', ']'])
     }
 }
 
@@ -151,43 +92,6 @@ pub(crate) fn seconds(text: &str) -> Result<Duration> {
     }
 }
 
-/// The ignored etcd flags that were passed on the command line.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct IgnoredFlags(Vec<&'static str>);
-
-impl IgnoredFlags {
-    /// Logs a warning that lists the ignored flags, if any.
-    pub(crate) fn report(&self) {
-        if !self.0.is_empty() {
-            let flags = format!("--{}", self.0.join(" --"));
-            tracing::warn!(flags, "ignoring etcd flags that have no effect");
-        }
-    }
-}
-
-impl Args for IgnoredFlags {
-    fn augment_args(command: Command) -> Command {
-        let hidden = |name: &&'static str| Arg::new(*name).long(*name).num_args(0..=1).hide(true);
-        command.args(IGNORED_FLAGS.iter().map(hidden))
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        IgnoredFlags::augment_args(command)
-    }
-}
-
-impl FromArgMatches for IgnoredFlags {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<IgnoredFlags, clap::Error> {
-        let given = IGNORED_FLAGS.iter().copied().filter(|name| matches.contains_id(name));
-        Ok(IgnoredFlags(given.collect()))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = IgnoredFlags::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -207,13 +111,5 @@ mod tests {
         assert_eq!(retention(CompactionMode::Revision, "0").expect("valid number"), None);
         assert!(retention(CompactionMode::Revision, "5m").is_err());
         assert!(retention(CompactionMode::Periodic, "soon").is_err());
-    }
-
-    #[tokio::test]
-    async fn plain_http_is_limited_to_loopback() {
-        assert!(Url::parse("http://127.0.0.1:1").expect("valid URL").resolve().await.is_ok());
-        let remote = Url::parse("http://192.0.2.1:1").expect("valid URL");
-        assert!(remote.resolve().await.is_err());
-        assert!(remote.lookup().await.is_ok(), "metrics may be served on any address");
     }
 }

@@ -2,23 +2,23 @@
 //!
 //! Flags that mean the same as in etcd have the same names, so an existing unit file needs few changes.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
-use clap::{ArgAction, Args, ValueEnum};
+use clap::{Args, Command, ValueEnum};
 use cluster::flags::timeouts::TimeoutArgs;
-use cluster::pki::dynamic_certificate::etcd_tls;
-use cluster::pki::peer_tls;
 use cluster::pki::reloading;
 use cluster::{process, systemd};
 use component_base::{Health, Tasks};
 use store::backup::RestoredState;
-use store::etcd::{self, EtcdServer, Limits, Listen, TlsSource};
-use store::{Bootstrap, Builder, Cluster, Exit, PeerTls, Store};
+use store::etcd::{self, EtcdServer, Limits, Listen};
+use store::{Bootstrap, Builder, Cluster, Exit, Store};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::etcd_flags::{self, CompactionMode, IgnoredFlags, Url};
+use crate::etcd_flags::{self, CompactionMode, Url};
+use crate::other_flags::OtherFlags;
+use crate::security::SecurityArgs;
 
 /// Flags of a store member. They are named after etcd's and read the same environment variables.
 #[derive(Args, Clone, Debug)]
@@ -37,6 +37,9 @@ pub struct StoreArgs {
         default_value = "http://localhost:2379"
     )]
     listen_client_urls: Vec<String>,
+    /// Further URLs to listen on for client traffic. Unlike in etcd, both kinds of URL serve gRPC and HTTP.
+    #[arg(long, env = "ETCD_LISTEN_CLIENT_HTTP_URLS", value_delimiter = ',')]
+    listen_client_http_urls: Vec<String>,
     /// Additional URLs that serve only /health and /metrics, without authentication (e.g. http://0.0.0.0:2381).
     #[arg(long, env = "ETCD_LISTEN_METRICS_URLS", value_delimiter = ',')]
     listen_metrics_urls: Vec<String>,
@@ -73,30 +76,8 @@ pub struct StoreArgs {
     /// Token that distinguishes clusters whose members have the same addresses.
     #[arg(long, env = "ETCD_INITIAL_CLUSTER_TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// Server certificate for client connections.
-    #[arg(long, env = "ETCD_CERT_FILE")]
-    cert_file: Option<PathBuf>,
-    /// Key of --cert-file.
-    #[arg(long, env = "ETCD_KEY_FILE")]
-    key_file: Option<PathBuf>,
-    /// Require a client certificate. Its common name is the user, unless the request carries an auth token.
-    #[arg(long, env = "ETCD_CLIENT_CERT_AUTH", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]
-    client_cert_auth: bool,
-    /// CA bundle used to verify client certificates.
-    #[arg(long, env = "ETCD_TRUSTED_CA_FILE")]
-    trusted_ca_file: Option<PathBuf>,
-    /// Certificate for peer connections.
-    #[arg(long, env = "ETCD_PEER_CERT_FILE")]
-    peer_cert_file: Option<PathBuf>,
-    /// Key of --peer-cert-file.
-    #[arg(long, env = "ETCD_PEER_KEY_FILE")]
-    peer_key_file: Option<PathBuf>,
-    /// Require peer certificates. Always enabled for https peer URLs.
-    #[arg(long, env = "ETCD_PEER_CLIENT_CERT_AUTH", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]
-    peer_client_cert_auth: bool,
-    /// CA bundle used to verify peer certificates.
-    #[arg(long, env = "ETCD_PEER_TRUSTED_CA_FILE")]
-    peer_trusted_ca_file: Option<PathBuf>,
+    #[command(flatten)]
+    security: SecurityArgs,
     /// Size in bytes of keys and values, including history, above which writes are rejected; 0 means 2 GiB.
     #[arg(long, env = "ETCD_QUOTA_BACKEND_BYTES", default_value_t = 0)]
     quota_backend_bytes: u64,
@@ -124,7 +105,7 @@ pub struct StoreArgs {
     #[arg(long, env = "ETCD_SNAPSHOT_COUNT", value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_count: Option<u64>,
     /// Number of log entries to keep after a snapshot, so that slow followers can catch up.
-    #[arg(long)]
+    #[arg(long, env = "ETCD_SNAPSHOT_CATCHUP_ENTRIES", alias = "experimental-snapshot-catchup-entries")]
     snapshot_catchup_entries: Option<u64>,
     /// Highest feature level to enable. Use the previous release's level to keep a rollback possible
     /// [default: the highest level of this release].
@@ -137,7 +118,7 @@ pub struct StoreArgs {
     #[command(flatten)]
     timeouts: TimeoutArgs,
     #[command(flatten)]
-    ignored_flags: IgnoredFlags,
+    other_flags: OtherFlags,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -151,7 +132,16 @@ enum ClusterState {
 impl StoreArgs {
     /// Writes a restored state to the data directory of the member that these flags describe.
     pub async fn restore(&self, state: &RestoredState) -> Result<()> {
+        self.review(&[])?;
         Ok(Store::builder(self.data_dir()).cluster(self.initial_cluster()?).restore(state).await?)
+    }
+
+    /// Warns of the flags and `variables` of etcd that have no effect, and fails on those that must not be ignored.
+    fn review(&self, variables: &[(String, String)]) -> Result<()> {
+        for warning in self.other_flags.review(variables)? {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
     }
 
     fn data_dir(&self) -> PathBuf {
@@ -199,17 +189,29 @@ impl StoreArgs {
         Ok(cluster)
     }
 
+    /// Returns the URLs at which other members may call this one. A member with data needs only one of the two flags.
+    fn advertised_peer_urls(&self) -> Result<Vec<Url>> {
+        let mut urls = Url::parse_all(&self.initial_advertise_peer_urls)?;
+        for authority in self.cluster()?.peer_address().into_iter().flat_map(|listed| listed.split(',')) {
+            urls.push(Url { tls: true, authority: authority.to_owned() });
+        }
+        Ok(urls)
+    }
+
     async fn builder(&self) -> Result<Builder> {
         let urls = Url::parse_all(&self.listen_peer_urls)?;
         let tls = urls.first().context("--listen-peer-urls must not be empty")?.tls;
         ensure!(urls.iter().all(|url| url.tls == tls), "--listen-peer-urls has both http and https");
         let builder = self.timeouts.apply(Store::builder(self.data_dir()))?;
-        let mut builder =
-            if tls { builder.peer_tls(self.peer_tls()?) } else { builder.insecure_loopback_peers() };
+        let mut builder = match self.security.peer_tls(tls, &self.advertised_peer_urls()?)? {
+            Some(tls) => builder.peer_tls(tls),
+            None if self.security.allow_plaintext => builder.insecure_peers(),
+            None => builder.insecure_loopback_peers(),
+        };
         let cluster = if builder.has_data().await? { self.cluster()? } else { self.initial_cluster()? };
         builder = builder.cluster(cluster);
         for url in &urls {
-            builder = builder.listen_peers(url.resolve().await?);
+            builder = builder.listen_peers(self.security.resolve(url).await?);
         }
         if self.quota_backend_bytes > 0 {
             builder = builder.quota_bytes(self.quota_backend_bytes);
@@ -229,30 +231,35 @@ impl StoreArgs {
         Ok(builder)
     }
 
-    fn peer_tls(&self) -> Result<PeerTls> {
-        peer_tls::from_files(
-            tls_file(self.peer_trusted_ca_file.as_deref(), "--peer-trusted-ca-file")?,
-            tls_file(self.peer_cert_file.as_deref(), "--peer-cert-file")?,
-            tls_file(self.peer_key_file.as_deref(), "--peer-key-file")?,
-        )
-    }
-
-    fn client_tls(&self) -> Result<TlsSource> {
-        let certificate = tls_file(self.cert_file.as_deref(), "--cert-file")?;
-        let key = tls_file(self.key_file.as_deref(), "--key-file")?;
-        // As in etcd, setting a client CA implies --client-cert-auth.
-        let verify_clients = self.client_cert_auth || self.trusted_ca_file.is_some();
-        let ca = verify_clients.then(|| tls_file(self.trusted_ca_file.as_deref(), "--trusted-ca-file"));
-        etcd_tls(certificate, key, ca.transpose()?)
-            .context("failed to load --cert-file, --key-file or --trusted-ca-file")
+    async fn client_listeners(&self) -> Result<Vec<Listen>> {
+        let clients =
+            Url::parse_all(&[&self.listen_client_urls[..], &self.listen_client_http_urls].concat())?;
+        let metrics = Url::parse_all(&self.listen_metrics_urls)?;
+        let source = self.security.client_tls(&[&clients[..], &metrics].concat())?;
+        let tls = |url: &Url| if url.tls { source.clone() } else { None };
+        let mut listen = Vec::new();
+        for url in &clients {
+            listen.push(Listen {
+                address: self.security.resolve(url).await?,
+                tls: tls(url),
+                metrics_only: false,
+            });
+        }
+        for url in &metrics {
+            listen.push(Listen { address: url.lookup().await?, tls: tls(url), metrics_only: true });
+        }
+        Ok(listen)
     }
 }
 
-/// Returns the value of `flag`, which must name a readable file.
-fn tls_file<'a>(path: Option<&'a Path>, flag: &str) -> Result<&'a Path> {
-    let path = path.with_context(|| format!("{flag} is required for an https URL"))?;
-    std::fs::File::open(path).with_context(|| format!("failed to read {} ({flag})", path.display()))?;
-    Ok(path)
+/// Returns the environment variables that no flag of [`StoreArgs`] reads.
+fn unread_variables() -> Vec<(String, String)> {
+    let command = StoreArgs::augment_args(Command::new("store"));
+    let unread = std::env::vars_os()
+        .filter(|(name, _)| command.get_arguments().all(|flag| flag.get_env() != Some(name)));
+    unread
+        .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()))
+        .collect()
 }
 
 /// Runs `xebec store` without a subcommand.
@@ -270,12 +277,13 @@ pub fn run(args: &StoreArgs) -> Result<()> {
 async fn serve(args: &StoreArgs) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    etcd_flags::reject_unsupported_env(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()))?;
-    args.ignored_flags.report();
+    args.review(&unread_variables())?;
+    // A mistake in these flags must not leave a data directory behind.
+    let listen = args.client_listeners().await?;
     let tasks = Tasks::new(&Health::default());
     reloading::start(&tasks)?;
     let store = args.builder().await?.start().await.map_err(|error| explain(args, error))?;
-    let server = start_etcd_api(args, &store).await?;
+    let server = start_etcd_api(args, &store, listen).await?;
     tracing::info!(
         member = args.name,
         id = format!("{:x}", store.member().id.0),
@@ -300,6 +308,8 @@ async fn serve(args: &StoreArgs) -> Result<()> {
 /// Reports readiness to systemd once the cluster has a leader, as etcd does, and waits until the member exits.
 async fn notify_and_wait(store: &Store) -> Exit {
     if store.ready().await.is_ok() {
+        // Test frameworks and container health checks wait for these words of etcd.
+        tracing::info!("ready to serve client requests");
         systemd::notify_ready();
     }
     store.wait().await
@@ -326,16 +336,7 @@ fn explain(args: &StoreArgs, error: store::Error) -> Error {
     }
 }
 
-async fn start_etcd_api(args: &StoreArgs, store: &Store) -> Result<EtcdServer> {
-    let mut listen = Vec::new();
-    for url in Url::parse_all(&args.listen_client_urls)? {
-        let tls = url.tls.then(|| args.client_tls()).transpose()?;
-        listen.push(Listen { address: url.resolve().await?, tls, metrics_only: false });
-    }
-    for url in Url::parse_all(&args.listen_metrics_urls)? {
-        let tls = url.tls.then(|| args.client_tls()).transpose()?;
-        listen.push(Listen { address: url.lookup().await?, tls, metrics_only: true });
-    }
+async fn start_etcd_api(args: &StoreArgs, store: &Store, listen: Vec<Listen>) -> Result<EtcdServer> {
     let limits = Limits {
         request_bytes_max: args.max_request_bytes,
         txn_ops_max: args.max_txn_ops,
@@ -394,6 +395,16 @@ mod tests {
         Ok(())
     }
 
+    #[tokio::test]
+    async fn plain_http_on_the_network_needs_a_flag() -> Result<()> {
+        let public = "--listen-client-urls=http://0.0.0.0:1";
+        let error = args(&[public])?.client_listeners().await.err().context("accepted")?;
+        assert!(error.to_string().contains("--allow-plaintext or XEBEC_ALLOW_PLAINTEXT=true"), "{error}");
+        args(&[public, "--allow-plaintext"])?.client_listeners().await?;
+        args(&["--listen-metrics-urls=http://0.0.0.0:1"])?.client_listeners().await?;
+        Ok(())
+    }
+
     #[test]
     fn member_keeps_all_of_its_peer_urls() -> Result<()> {
         let urls = "http://127.0.0.1:1,http://127.0.0.1:4";
@@ -439,7 +450,7 @@ mod tests {
             "--trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt",
         ]);
         let args = args.expect("valid flags");
-        assert!(args.client_cert_auth && args.peer_client_cert_auth);
+        assert!(args.security.client_cert_auth && args.security.peer_client_cert_auth);
         assert_eq!(args.watch_progress_notify_interval, Duration::from_secs(5));
         assert_eq!(args.initial_cluster().expect("valid flags").peer_address(), Some("10.0.0.1:2380"));
     }

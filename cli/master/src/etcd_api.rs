@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use anyhow::Result;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::pki::cluster_cas::{ETCD_CA, ETCD_SERVER};
-use cluster::pki::dynamic_certificate::etcd_tls;
+use cluster::pki::etcd_tls::EtcdTls;
 use cluster::pki::x509;
 use store::Store;
 use store::etcd::{self, EtcdServer, Limits, Listen};
@@ -21,7 +21,7 @@ pub(crate) async fn start(config: &MasterConfig, store: &Store) -> Result<EtcdSe
     let ca = config.pki.join(format!("{ETCD_CA}.crt"));
     let file = |extension: &str| config.dir.join(format!("{ETCD_SERVER}.{extension}"));
     x509::ensure_signed(&file("crt"), &ca)?;
-    let tls = etcd_tls(&file("crt"), &file("key"), Some(&ca))?;
+    let tls = EtcdTls { client_ca: Some(ca), ..EtcdTls::default() }.with_files(&file("crt"), &file("key"))?;
     let listen = |address: &SocketAddr| Listen {
         address: SocketAddr::new(address.ip(), ETCD_PORT),
         tls: Some(tls.clone()),

@@ -27,6 +27,11 @@ type File = BTreeMap<String, Value>;
 /// Parses the command line, completed by the settings. Exits on a usage error.
 pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
     let mut args: Vec<OsString> = std::env::args_os().collect();
+    if let Some(store) =
+        command.find_subcommand("store").filter(|_| args.get(1).is_some_and(|word| word == "store"))
+    {
+        args = args.into_iter().map(|word| with_two_dashes(store, word)).collect();
+    }
     let words: Vec<String> = args.iter().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
     let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(server) = configurable(&command, &words) {
@@ -48,6 +53,15 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
         _ => command,
     });
     Ok(ctl::parse(command, args))
+}
+
+/// Turns `-data-dir` into `--data-dir`. etcd accepts both, and Compose files such as that of Milvus use the former.
+fn with_two_dashes(command: &Command, word: OsString) -> OsString {
+    let name = word.to_str().and_then(|word| word.strip_prefix('-')?.split('=').next());
+    if name.is_some() && command.get_arguments().any(|flag| flag.get_long() == name) {
+        return format!("-{}", word.display()).into();
+    }
+    word
 }
 
 fn with_default_dir(server: Command, dir: &Path) -> Command {

@@ -1,4 +1,6 @@
-//! Response encoding for the JSON gateway (`/v3/...`), compatible with etcd's grpc-gateway.
+//! Paths and response encoding of the JSON gateway (`/v3/...`), compatible with etcd's grpc-gateway.
+
+use std::borrow::Cow;
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
@@ -9,6 +11,14 @@ use tonic::{Code, Status};
 use crate::grpc::{self, ResponseBody};
 
 const JSON: &str = "application/json";
+
+/// Replaces the prefixes that the gateway had in etcd 3.2 and 3.3, which many clients still use by default.
+pub(crate) fn current_path(path: &str) -> Cow<'_, str> {
+    match path.strip_prefix("/v3alpha/").or_else(|| path.strip_prefix("/v3beta/")) {
+        Some(method) => Cow::Owned(format!("/v3/{method}")),
+        None => Cow::Borrowed(path),
+    }
+}
 
 /// Builds the response to a streaming call that failed before its first message.
 pub(crate) fn json_stream_failure(error: &Status) -> Response<ResponseBody> {

@@ -22,6 +22,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::auth::Caller;
 use crate::context::{Parts, ServerContext};
 use crate::cork::corked;
+use crate::gateway;
 use crate::grpc::{self, ResponseBody};
 use crate::http as plain_http;
 use crate::metrics::Metrics;
@@ -179,7 +180,7 @@ fn route(
     ctx.metrics.calls.inc();
     let (parts, body) = request.into_parts();
     let caller = Caller { headers: parts.headers, certificate_user };
-    let path = parts.uri.path();
+    let path = &*gateway::current_path(parts.uri.path());
     let pending_caller = (!ctx.has_caught_up.load(Ordering::Acquire)).then(|| caller.clone());
     let mut call = Some(Call { caller, body });
     let response = match &parts.method {

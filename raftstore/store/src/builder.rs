@@ -49,6 +49,8 @@ pub struct Builder {
     data_dir: PathBuf,
     topology: Topology,
     security: Option<PeerSecurity>,
+    /// Whether plaintext peer traffic may leave the host.
+    allows_remote_plaintext: bool,
     listen_addresses: Vec<SocketAddr>,
     request_timeout: Duration,
     quota_bytes: Option<u64>,
@@ -73,6 +75,7 @@ impl Store {
             data_dir: data_dir.into(),
             topology: Topology::Standalone,
             security: None,
+            allows_remote_plaintext: false,
             listen_addresses: Vec::new(),
             request_timeout: DEFAULT_REQUEST_TIMEOUT,
             quota_bytes: None,
@@ -124,6 +127,12 @@ impl Builder {
     pub fn insecure_loopback_peers(mut self) -> Builder {
         self.security = Some(PeerSecurity::Plaintext);
         self
+    }
+
+    /// Like [`Builder::insecure_loopback_peers`], but on any address. Whoever reaches it can read and write the store.
+    pub fn insecure_peers(mut self) -> Builder {
+        self.allows_remote_plaintext = true;
+        self.insecure_loopback_peers()
     }
 
     /// Adds an address on which to listen for peers. Defaults to the member's own peer addresses.
@@ -240,7 +249,10 @@ impl Builder {
         };
         let peer_tls = !matches!(security, PeerSecurity::Plaintext);
         let addresses = self.resolve_listen_addresses().await?;
-        if let Some(address) = addresses.iter().find(|address| !peer_tls && !address.ip().is_loopback()) {
+        let is_loopback_only = !peer_tls && !self.allows_remote_plaintext;
+        if let Some(address) =
+            addresses.iter().find(|address| is_loopback_only && !address.ip().is_loopback())
+        {
             return Err(Error::PlaintextNotLoopback(*address));
         }
         self.check_not_running(&addresses)?;

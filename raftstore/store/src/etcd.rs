@@ -24,10 +24,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{RootCertStore, ServerConfig};
 pub use store_etcd::{EtcdServer, Limits, Listen, ListenError, TlsSource};
 use store_etcd::{Parts, SnapshotBlob, SnapshotFormat, SnapshotSource};
 use store_raft::backup::{Backups, write_frames};
@@ -52,56 +48,6 @@ pub async fn serve(store: &Store, listen: Vec<Listen>, limits: Limits) -> Result
         limits,
     };
     EtcdServer::start(parts, listen).await
-}
-
-/// An error from [`server_tls`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ServerTlsError {
-    /// An input is not valid PEM.
-    #[error("invalid PEM in the {input}")]
-    Pem {
-        /// The name of the input.
-        input: &'static str,
-        /// The parse error.
-        source: pem::Error,
-    },
-    /// The client CA bundle is empty or unusable.
-    #[error("invalid client CA")]
-    ClientCa(#[from] VerifierBuilderError),
-    /// A certificate or the key was rejected.
-    #[error(transparent)]
-    Tls(#[from] rustls::Error),
-}
-
-/// Builds the TLS configuration of a [`Listen`] from PEM data. If `client_ca` is set, clients must present a
-/// certificate that it signed, and the certificate's common name is their etcd user.
-pub fn server_tls(
-    certificate: &[u8],
-    key: &[u8],
-    client_ca: Option<&[u8]>,
-) -> Result<Arc<ServerConfig>, ServerTlsError> {
-    let invalid = |input| move |source| ServerTlsError::Pem { input, source };
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate).collect();
-    let chain = chain.map_err(invalid("server certificate"))?;
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(invalid("server key"))?;
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder =
-        ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
-    let builder = match client_ca {
-        Some(ca) => {
-            let mut roots = RootCertStore::empty();
-            for root in CertificateDer::pem_slice_iter(ca) {
-                roots.add(root.map_err(invalid("client CA"))?)?;
-            }
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
-            builder.with_client_cert_verifier(verifier)
-        }
-        None => builder.with_no_client_auth(),
-    };
-    let mut config = builder.with_single_cert(chain, key)?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
 }
 
 /// Serves `Maintenance.Snapshot`. Snapshots are spooled to a file in the data directory rather than held in memory.

@@ -10,7 +10,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use store::etcd::{self, TlsSource};
 
 use crate::pki::reloading::Reloading;
 use crate::pki::x509;
@@ -26,15 +25,6 @@ fn load(certificate: &Path, key: &Path) -> Result<DynamicCertificate> {
     Reloading::load(vec![certificate.to_owned(), key.to_owned()], |pem| parse(&pem[0], &pem[1])).with_context(
         || format!("{} is not a valid certificate for {}", certificate.display(), key.display()),
     )
-}
-
-/// Returns the TLS configuration of an etcd listener. It requires client certificates if `client_ca` is set.
-pub fn etcd_tls(certificate: &Path, key: &Path, client_ca: Option<&Path>) -> Result<TlsSource> {
-    let paths = [certificate, key].into_iter().chain(client_ca).map(Path::to_owned).collect();
-    let config = Reloading::load(paths, |pem| {
-        Ok(etcd::server_tls(pem[0].as_bytes(), pem[1].as_bytes(), pem.get(2).map(String::as_bytes))?)
-    })?;
-    Ok(Arc::new(move || config.current()))
 }
 
 /// The API server's certificates: the cluster's own, and the operator's for clients that request their names.

@@ -13,8 +13,6 @@ use anyhow::{Context, Result};
 use component_base::{Impact, Job, Tasks};
 use parking_lot::Mutex;
 
-use crate::files;
-
 /// The time between two reads of the files.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -29,9 +27,9 @@ const JOB: Job = Job::new(
 /// The files of all values in this process.
 static SOURCES: Mutex<Vec<Weak<Source>>> = Mutex::new(Vec::new());
 
-type Apply = Box<dyn Fn(&[String]) -> Result<()> + Send + Sync>;
+type Apply = Box<dyn Fn(&[Vec<u8>]) -> Result<()> + Send + Sync>;
 
-/// A value that is built from text files. Clones share it.
+/// A value that is built from files. Clones share it.
 #[derive(Clone)]
 pub struct Reloading<T> {
     source: Arc<Source>,
@@ -42,19 +40,30 @@ struct Source {
     paths: Vec<PathBuf>,
     apply: Apply,
     /// The contents from which the current value was built.
-    contents: Mutex<Vec<String>>,
+    contents: Mutex<Vec<Vec<u8>>>,
 }
 
 impl<T: Clone + Send + 'static> Reloading<T> {
-    /// Loads the files, which must be valid now. `build` receives their contents in the order of `paths`.
+    /// Loads text files, which must be valid now. `build` receives their contents in the order of `paths`.
     pub fn load(
         paths: Vec<PathBuf>,
         build: impl Fn(&[String]) -> Result<T> + Send + Sync + 'static,
     ) -> Result<Reloading<T>> {
+        Reloading::load_bytes(paths, move |contents| {
+            let texts: Result<Vec<String>, _> = contents.iter().cloned().map(String::from_utf8).collect();
+            build(&texts.context("expected PEM, not binary data")?)
+        })
+    }
+
+    /// Like [`Reloading::load`], for files that may be binary.
+    pub fn load_bytes(
+        paths: Vec<PathBuf>,
+        build: impl Fn(&[Vec<u8>]) -> Result<T> + Send + Sync + 'static,
+    ) -> Result<Reloading<T>> {
         let contents = read(&paths)?;
         let current = Arc::new(Mutex::new(build(&contents)?));
         let shared = current.clone();
-        let apply = move |contents: &[String]| {
+        let apply = move |contents: &[Vec<u8>]| {
             let renewed = build(contents)?;
             *shared.lock() = renewed;
             Ok(())
@@ -75,7 +84,7 @@ impl<T> std::fmt::Debug for Reloading<T> {
 }
 
 impl Source {
-    fn register(paths: Vec<PathBuf>, contents: Vec<String>, apply: Apply) -> Arc<Source> {
+    fn register(paths: Vec<PathBuf>, contents: Vec<Vec<u8>>, apply: Apply) -> Arc<Source> {
         let source = Arc::new(Source { paths, apply, contents: Mutex::new(contents) });
         let mut sources = SOURCES.lock();
         sources.retain(|source| source.strong_count() > 0);
@@ -97,8 +106,11 @@ impl Source {
     }
 }
 
-fn read(paths: &[PathBuf]) -> Result<Vec<String>> {
-    paths.iter().map(|path| files::read_to_string(path)).collect()
+fn read(paths: &[PathBuf]) -> Result<Vec<Vec<u8>>> {
+    paths
+        .iter()
+        .map(|path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display())))
+        .collect()
 }
 
 /// Rereads the files of all values, and returns the first error. Blocks.

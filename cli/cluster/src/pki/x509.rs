@@ -175,9 +175,14 @@ fn ca_params(now: OffsetDateTime) -> CertificateParams {
 
 /// Generates a self-signed CA.
 pub(crate) fn generate_ca(common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair> {
-    let (key, mut params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, ca_params(now));
+    ca_with_key(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, common_name, now)
+}
+
+/// Returns a self-signed CA with the given key.
+pub(crate) fn ca_with_key(key: &KeyPair, common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair> {
+    let mut params = ca_params(now);
     params.distinguished_name = distinguished_name(common_name, None);
-    Ok(CertKeyPair { cert: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
+    Ok(CertKeyPair { cert: params.self_signed(key)?.pem(), key: key.serialize_pem() })
 }
 
 /// Parses a PEM certificate bundle.

@@ -15,7 +15,7 @@ use self::profile::Profile;
 
 /// Run a standalone etcd-compatible store member, or query a running one.
 #[derive(Args, Clone, Debug)]
-#[command(args_conflicts_with_subcommands = true)]
+#[command(args_conflicts_with_subcommands = true, args_override_self = true)]
 pub(crate) struct StoreCommandArgs {
     #[command(flatten)]
     serve: StoreArgs,

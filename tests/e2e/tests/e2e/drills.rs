@@ -1,6 +1,7 @@
 //! Runs each drill once, briefly. Acceptance runs use the full iteration counts.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,6 +12,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::split_brain", run: split_brain },
     Scenario { name: "drills::partition", run: partition },
     Scenario { name: "drills::jepsen", run: jepsen },
+    Scenario { name: "drills::jepsen_catches_a_failed_restart", run: jepsen_catches_a_failed_restart },
     Scenario { name: "drills::failover", run: failover },
     Scenario { name: "drills::live", run: live },
     Scenario { name: "drills::fencing", run: || drill(&["fencing", "--seed", "2", "--runs", &runs(1, 20)]) },
@@ -51,6 +53,23 @@ fn jepsen() -> Result<()> {
     };
     check("append", "isolate", 0, "the minority acknowledges nothing")?;
     check("lock", "none", 1, "of the set was lost")
+}
+
+fn jepsen_catches_a_failed_restart() -> Result<()> {
+    const STARTS_ONCE: &str = r#"#!/bin/sh
+        for data_dir; do :; done
+        [ ! -e "$data_dir" ] || { echo "panicked in recovery"; exit 101; }"#;
+    let dir = tempfile::tempdir()?;
+    let (store, history) = (dir.path().join("store"), dir.path().join("history.json"));
+    fs::write(&store, format!("{STARTS_ONCE}\nexec '{}' \"$@\"\n", binary::binary()?.display()))?;
+    fs::set_permissions(&store, Permissions::from_mode(0o755))?;
+    let (store, history) = (store.display().to_string(), history.display().to_string());
+    let args =
+        ["--workload", "register", "--nemesis", "kill-majority", "--binary", &store, "--history", &history];
+    let output = binary::xebec(&[&["jepsen"], &args[..]].concat())?;
+    ensure!(output.code == 1 && output.out.contains("failed to start (exit status: 101)"), "{output:?}");
+    ensure!(output.out.contains("panicked in recovery"), "{output:?}");
+    Ok(())
 }
 
 /// A live drill needs only a kubeconfig, asks first, and leaves neither objects nor rules behind.

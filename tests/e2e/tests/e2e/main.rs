@@ -21,6 +21,7 @@ mod fixtures;
 mod ha;
 mod heavy_workloads;
 mod history;
+mod judges;
 mod kubelet;
 mod membership;
 mod metrics;
@@ -34,6 +35,7 @@ mod runtimes;
 mod secrets_encryption;
 mod startup_errors;
 mod store_faults;
+mod store_flags;
 mod store_soak;
 mod stress;
 mod tenants;
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         Group::new(pod_continuity::SCENARIOS),
         Group::new(ha::SCENARIOS),
         Group::new(etcdctl::SCENARIOS),
+        Group::new(store_flags::SCENARIOS),
         Group::new(history::SCENARIOS),
         Group::new(secrets_encryption::SCENARIOS),
         Group::new(controller_process::SCENARIOS),
@@ -89,6 +92,7 @@ fn main() -> ExitCode {
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(upgrade::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
