@@ -39,8 +39,11 @@ const PEER_PORT: u16 = 2380;
 const DAMAGED_STARTS_MAX: u32 = 3;
 /// How long members keep writing before a power cut, while none of their syncs returns.
 const UNSYNCED_TIME: Duration = Duration::from_millis(300);
-/// The size of the values that are written during a power cut. The workloads' own rarely span two sectors.
-const TORN_VALUE_BYTES: usize = 12 << 10;
+/// The workloads' writes rarely span two sectors, so further clients write values of this size around a power cut.
+const TORN_VALUE_BYTES: usize = 2 << 10;
+/// The number of such clients per member, and their head start, with which most syncs include one of their writes.
+const TORN_WRITERS: usize = 4;
+const TORN_HEAD_START: Duration = Duration::from_millis(100);
 
 /// How members are run.
 pub(super) struct Setup {
@@ -360,15 +363,21 @@ impl Target for Members {
         self.check_exits()?;
         let members = 0..self.setup.count;
         let pids: Vec<Pid> = members.clone().map(|member| self.pid(member)).collect::<Result<_>>()?;
-        try_join_all(pids.iter().copied().map(process::pause)).await?;
-        let mut writes = JoinSet::new();
-        for etcd in &self.clients {
-            let mut kv = etcd.kv_client();
-            writes.spawn(async move { attempt(kv.put("torn", vec![b'x'; TORN_VALUE_BYTES], None)).await });
+        let mut writers = JoinSet::<()>::new();
+        for mut kv in self.clients.iter().flat_map(|etcd| vec![etcd.kv_client(); TORN_WRITERS]) {
+            writers.spawn(async move {
+                loop {
+                    attempt(kv.put("torn", vec![b'x'; TORN_VALUE_BYTES], None)).await;
+                }
+            });
         }
-        let disks: Vec<Durable> =
-            members.clone().map(|member| Durable::copy(&self.data_dir(member))).collect::<Result<_>>()?;
-        let hung = try_join_all(pids.iter().copied().map(DiskFault::hang)).await?;
+        tokio::time::sleep(TORN_HEAD_START).await;
+        try_join_all(pids.iter().copied().map(process::pause)).await?;
+        // The tracers attach while the files are copied, which keeps the pause short.
+        let copy = |member| Durable::copy(&self.data_dir(member));
+        let copies = async { members.clone().map(copy).collect::<Result<Vec<_>>>() };
+        let (hung, disks) =
+            tokio::try_join!(try_join_all(pids.iter().copied().map(DiskFault::hang)), copies)?;
         pids.iter().try_for_each(|pid| process::signal(*pid, Signal::SIGCONT))?;
         tokio::time::sleep(UNSYNCED_TIME).await;
         // The syncs are released only once no member can act on their return.

@@ -56,7 +56,7 @@ func TestRobustness(t *testing.T) {
 // record returns what the clients and the watches on each member saw.
 func record(t *testing.T, log *zap.Logger, load traffic.Traffic) []report.ClientReport {
 	ctx := t.Context()
-	cluster, err := e2e.NewEtcdProcessCluster(ctx, t, e2e.WithSnapshotCount(100), e2e.WithLogger(log))
+	cluster, err := e2e.NewEtcdProcessCluster(ctx, t, e2e.WithSnapshotCount(100))
 	require.NoError(t, err)
 	defer cluster.Close()
 	leader := cluster.Procs[cluster.WaitLeader(t)]
