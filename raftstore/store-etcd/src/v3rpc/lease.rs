@@ -68,8 +68,15 @@ impl ServerContext {
             // that it may not write.
             self.linearize().await?;
         }
-        self.write(&caller, command, |state, user| authorize_lease(self, state, user, request.id)).await?;
-        Ok(LeaseRevokeResponse { header: Some(self.header()) })
+        match self
+            .write(&caller, command, |state, user| authorize_lease(self, state, user, request.id))
+            .await?
+        {
+            CommandOutcome::Lease(revision) => {
+                Ok(LeaseRevokeResponse { header: Some(self.header_at(revision)) })
+            }
+            other => Err(Status::internal(format!("unexpected outcome for a lease revocation: {other:?}"))),
+        }
     }
 
     /// Renews a lease. The response has a TTL of 0 if the lease does not exist.
