@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use store_api::{MemberId, Term};
+use store_election::Addressee;
 use store_env::{PeerCallError, PeerMethod, PeerNet};
 
 use super::cluster::{WAIT, retry_change};
@@ -12,16 +13,26 @@ use crate::encoding::rpc::{
 };
 use crate::transport::grpc::ANONYMOUS;
 
+fn empty_append(vote: VoteWire) -> Bytes {
+    let to = Addressee::Founder;
+    rpc::encode(&Append {
+        to,
+        vote,
+        previous: None,
+        entries: Vec::new(),
+        committed: None,
+        is_pipelined: false,
+    })
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_cannot_act_as_another_member() {
     let cluster = Cluster::start(2).await;
     let vote = VoteWire { term: Term(99), member: MemberId(3), committed: true };
-    let append = Append { vote, previous: None, entries: Vec::new(), committed: None, lease_left_ms: 0 };
-    let campaign = rpc::encode(&VoteCall { vote, last: None, transfer: true });
+    let campaign = rpc::encode(&VoteCall { to: Addressee::Founder, vote, last: None, transfer: true });
     let (impostor, anonymous) = ((2, "cannot act as member 3"), (ANONYMOUS.0, "without a member ID"));
     for ((from, expected), method, body) in [
-        (impostor, PeerMethod::Append, append.encode(None)),
-        (impostor, PeerMethod::Append, append.encode(Some(500))),
+        (impostor, PeerMethod::Append, empty_append(vote)),
         (impostor, PeerMethod::Vote, campaign.clone()),
         (impostor, PeerMethod::PreVote, campaign.clone()),
         (
@@ -64,9 +75,8 @@ async fn removed_member_can_change_nothing() {
         }
         // Raft RPCs are rejected only while the leader lease lasts. This one is harmless if it has just lapsed.
         let vote = VoteWire { term: Term(0), member: MemberId(removed), committed: true };
-        let append = Append { vote, previous: None, entries: Vec::new(), committed: None, lease_left_ms: 0 };
         let rejected = async {
-            while !format!("{:?}", call(PeerMethod::Append, rpc::encode(&append)).await)
+            while !format!("{:?}", call(PeerMethod::Append, empty_append(vote)).await)
                 .contains("been removed")
             {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
