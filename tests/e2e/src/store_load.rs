@@ -6,6 +6,7 @@
 //! reordered event.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 const PREFIX: &str = "pair/";
 /// Request timeout. The outcome of a request that times out is unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const FILL_VALUE_BYTES: usize = 256 << 10;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The history of one writer.
@@ -80,6 +82,19 @@ impl Load {
             };
             self.writers.spawn_on(work, self.runtime.handle());
         }
+    }
+
+    /// Writes `mebibytes` of incompressible values under other keys than the writers'.
+    pub fn fill(&self, mebibytes: usize) -> Result<()> {
+        self.runtime.block_on(async {
+            let mut client = connect(&self.endpoints).await?;
+            let mut value = vec![0; FILL_VALUE_BYTES];
+            std::fs::File::open("/dev/urandom")?.read_exact(&mut value)?;
+            for n in 0..(mebibytes << 20) / FILL_VALUE_BYTES {
+                Box::pin(client.put(format!("fill/{n}"), value.clone(), None)).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Returns the number of writes acknowledged so far.

@@ -1,4 +1,4 @@
-//! etcd's own test suites, run against `xebec store`.
+//! The test suites of etcd and of Kubernetes' storage layer, run against `xebec store`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -12,6 +12,7 @@ use e2e::{Scenario, note, upstream};
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "judges::etcd_common", run: etcd_common },
     Scenario { name: "judges::etcd_robustness", run: etcd_robustness },
+    Scenario { name: "judges::kubernetes_storage", run: kubernetes_storage },
 ];
 
 /// Stands in for the etcd binary. The version is the one that the store reports to its clients.
@@ -26,6 +27,8 @@ const NOT_APPLICABLE: &[&str] = &[
     "^TestAuth(Txn|LeaseGrantLeases)$/^JWT$",
     // It reads the debug log of Go's HTTP/2 server, and uses Unix sockets.
     "^TestAuthority$",
+    // They expect a NOSPACE alarm to last until it is disarmed. Here it ends when there is space again.
+    "^Test(Auth)?Alarm$",
     // They expect a change to be refused because the members have been connected for less than five seconds.
     "^TestMemberAdd$/./^StrictReconfigCheck$/^NoWaitForQuorum$",
     "^TestMemberRemove$/^StrictReconfigCheck$/^NoWaitForQuorum$",
@@ -39,6 +42,10 @@ fn etcd_robustness() -> Result<()> {
     run_suite("robustness.test", &["-bin-dir=BIN", "-test.count=5"])
 }
 
+fn kubernetes_storage() -> Result<()> {
+    run_suite("etcd3.test", &[])
+}
+
 /// Runs a Go test binary of `scripts/upstream`. In `args`, `BIN` is a directory with `etcd` and `etcdctl`.
 fn run_suite(name: &str, args: &[&str]) -> Result<()> {
     let (suite, bin) = (upstream::program(name)?, tempfile::tempdir()?);
@@ -48,7 +55,7 @@ fn run_suite(name: &str, args: &[&str]) -> Result<()> {
     fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
     symlink(upstream::program("etcdctl")?, bin.path().join("etcdctl"))?;
     let mut command = Command::new(&suite);
-    command.args(["-test.v", "-test.timeout=50m"]);
+    command.env("ETCD_BIN", &wrapper).args(["-test.v", "-test.timeout=50m"]);
     command.args(args.iter().map(|arg| arg.replace("BIN", &bin.path().to_string_lossy())));
     // etcd's tests look for their certificates in `../fixtures`.
     let output = command.current_dir(suite.with_file_name("../manifests/fixtures")).output()?;

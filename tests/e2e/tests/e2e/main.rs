@@ -91,6 +91,7 @@ fn main() -> ExitCode {
         Group::new(heavy_workloads::SCENARIOS),
         Group::new(tenants::SCENARIOS).serial(),
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

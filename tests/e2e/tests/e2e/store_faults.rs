@@ -1,9 +1,9 @@
 //! The standalone store under load with random kills and power losses: no acknowledged write is lost and
 //! transactions stay atomic.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::disk_image::DiskImage;
 use e2e::store::StoreCluster;
 use e2e::store_load::Load;
@@ -13,6 +13,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "store_faults::kills", run: kills },
     Scenario { name: "store_faults::power_losses", run: power_losses },
 ];
+
+pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] =
+    &[Scenario { name: "store_faults::member_joins_a_large_store", run: member_joins_a_large_store }];
 
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 const WRITERS: usize = 16;
@@ -93,5 +96,39 @@ fn power_losses() -> Result<()> {
     note(format!("{rounds} power losses, {} acknowledged writes verified", load.check(DELIVERY_TIMEOUT)?));
     drop(stores);
     drop(image);
+    Ok(())
+}
+
+fn member_joins_a_large_store() -> Result<()> {
+    let dir = tempfile::Builder::new().prefix("xebec-large-").tempdir()?;
+    let flags = [&FLAGS[..], &["--quota-backend-bytes", "4294967296"]].concat();
+    let mut stores = StoreCluster::start_plain(dir.path(), MEMBERS.len(), &flags)?;
+    let endpoints = stores.endpoints();
+    let mut load = Load::start(&endpoints, 0)?;
+    load.fill(2048)?;
+    load.resume(WRITERS);
+
+    let term = |stores: &StoreCluster| {
+        let statuses = stores.json(&["endpoint", "status"])?;
+        let terms = statuses.as_array().into_iter().flatten();
+        terms.filter_map(|status| status["Status"]["raftTerm"].as_u64()).max().context("no term")
+    };
+    let (term_before, writes_before, started) = (term(&stores)?, load.acknowledged(), Instant::now());
+    let peer = stores.prepare("m4")?;
+    stores.ctl_with(&endpoints, &["member", "add", "m4", "--peer-urls", &peer], "")?.ok()?;
+    stores.join("m4")?;
+    eventually("the member serves as a voter", Duration::from_secs(600), || {
+        let ctl = |args: &[&str]| stores.ctl_with(stores.endpoint("m4")?, args, "")?.ok();
+        ensure!(
+            !ctl(&["endpoint", "status", "-w", "json"])?.contains("\"isLearner\":true"),
+            "it is a learner"
+        );
+        ctl(&["endpoint", "health"]).map(drop)
+    })?;
+    let (took, writes) = (started.elapsed(), load.acknowledged() - writes_before);
+    load.stop_writers();
+    ensure!(term(&stores)? == term_before, "there was an election after term {term_before}");
+    load.check(DELIVERY_TIMEOUT)?;
+    note(format!("joined 2 GiB in {took:.0?} without an election, during {writes} writes"));
     Ok(())
 }
