@@ -12,4 +12,4 @@ mod voter;
 
 pub use quorum::{Voters, founding_voters, is_quorum};
 pub use timer::{Action, Answer, InvalidTimeout, Situation, TimeoutOverride, Timer};
-pub use voter::{Addressee, Ballot, DEFAULT_TIMEOUT, Incarnation, Refusal, Voter};
+pub use voter::{Addressee, Ballot, DEFAULT_TIMEOUT, Incarnation, LEASE_NOTICE, Refusal, Voter};

@@ -16,6 +16,9 @@
 //! withholds its vote when it starts. Only the leader can [release](Voter::release) its followers, and it gives up
 //! the lease first.
 //!
+//! A lease can thus end early, but its holder has told others how long it lasts, up to [`LEASE_NOTICE`]. No member
+//! supports another lease before that much time has passed. Writes need no lease, so they do not wait.
+//!
 //! The argument compares durations, never clock readings. The lease lasts three quarters of a promise, so one
 //! clock may run a third faster than another.
 
@@ -32,6 +35,12 @@ use crate::quorum::{Voters, reached_by_quorum};
 /// The shortest election timeout that a member chooses by itself, and the time for which it withholds its vote after
 /// a restart unless it has recorded a longer one. Later releases must not lower it, for that reason.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_millis(450);
+
+/// The longest time ahead for which the holder may count on the lease. It gets no successor sooner, even if it gives
+/// the lease up.
+pub const LEASE_NOTICE: Duration = Duration::from_millis(225);
+/// [`LEASE_NOTICE`] on the clock of another member.
+const SUCCESSION_DELAY: Duration = Duration::from_millis(300);
 
 /// The random ID of one WAL. The counterpart is the directory ID of Kafka's KIP-853.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -99,6 +108,10 @@ pub struct Voter {
     /// The end of the latest promise, and the term of the leader that got it.
     promised_until: BootInstant,
     promised_to: Term,
+    /// The latest lease holder that this member has supported, which may be itself, and the time from which it may
+    /// support another.
+    supported: Option<MemberId>,
+    supported_until: BootInstant,
     /// The leaders of this and earlier terms will never hold the lease again.
     released: Term,
     /// The time for which this member is certain to withhold its vote after a restart.
@@ -118,6 +131,7 @@ impl Voter {
     ) -> Voter {
         let recorded_timeout = recorded_timeout.max(DEFAULT_TIMEOUT);
         let may_have_promised = ballot.is_some_and(|ballot| ballot.member != me);
+        let supported_until = ballot.map_or(BootInstant(0), |_| now.plus(SUCCESSION_DELAY));
         let ballot = ballot.unwrap_or_default();
         Voter {
             me,
@@ -126,6 +140,8 @@ impl Voter {
             is_synced: true,
             promised_until: if may_have_promised { now.plus(recorded_timeout) } else { BootInstant(0) },
             promised_to: ballot.term,
+            supported: None,
+            supported_until,
             released: Term(0),
             recorded_timeout,
             followers: BTreeMap::new(),
@@ -231,12 +247,26 @@ impl Voter {
         let promised = timeout.min(self.recorded_timeout);
         self.promised_until = self.promised_until.max(now.plus(promised));
         self.promised_to = leader.term;
-        Ok(promised)
+        Ok(if self.support(now, leader.member, promised) { promised } else { Duration::ZERO })
+    }
+
+    /// Supports the lease of `holder`, which has been elected by `now`, for `time`. Returns false if the previous
+    /// holder may still count on this member.
+    fn support(&mut self, now: BootInstant, holder: MemberId, time: Duration) -> bool {
+        if self.supported != Some(holder) {
+            self.supported_until = self.supported_until.min(now.plus(SUCCESSION_DELAY));
+            if now < self.supported_until {
+                return false;
+            }
+        }
+        self.supported = Some(holder);
+        self.supported_until = self.supported_until.max(now.plus(time));
+        true
     }
 
     /// Records the answer to a heartbeat that this member sent at `sent` as the leader of `term`.
     pub fn record_promise(&mut self, term: Term, from: MemberId, sent: BootInstant, promised: Duration) {
-        if self.ballot == (Ballot { term, member: self.me }) {
+        if self.ballot == (Ballot { term, member: self.me }) && self.support(sent, self.me, promised) {
             let follower = self.followers.entry(from).or_default();
             follower.supports_until = follower.supports_until.max(sent.plus(promised * 3 / 4));
         }
@@ -244,7 +274,8 @@ impl Voter {
 
     /// Returns the end of the lease, if this member holds it at `now` as the leader of `term`.
     pub fn lease(&self, now: BootInstant, term: Term, voters: &Voters) -> Option<BootInstant> {
-        if !self.may_lead(term) {
+        let supports_another = self.supported != Some(self.me) && now < self.supported_until;
+        if !self.may_lead(term) || supports_another {
             return None;
         }
         let by_followers = self.followers.values().map(|follower| follower.supports_until).max();

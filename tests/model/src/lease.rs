@@ -45,6 +45,9 @@ pub(crate) struct State {
     members: Vec<Member>,
     in_flight: Option<Answer>,
     faults: u8,
+    /// The members that have held the lease during this tick, one bit each. A tick is as long as
+    /// [`store_election::LEASE_NOTICE`], so all of them may still count on it.
+    holders: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -154,7 +157,7 @@ impl Model for Lease {
         };
         let state = |timeout| {
             let members = (0..self.0.voters).map(|at| member(at, timeout)).collect();
-            State { ticks: 0, members, in_flight: None, faults: 0 }
+            State { ticks: 0, members, in_flight: None, faults: 0, holders: 0 }
         };
         vec![state(DEFAULT_TIMEOUT), state(LONG_TIMEOUT)]
     }
@@ -190,10 +193,20 @@ impl Model for Lease {
     fn next_state(&self, before: &State, step: Step) -> Option<State> {
         let (mut state, now) = (before.clone(), before.now());
         match step {
-            Step::Tick => state.ticks += 1,
+            Step::Tick => {
+                state.ticks += 1;
+                state.holders = 0;
+            }
             Step::Heartbeat { from, to, is_answer_late } => {
                 let leader = state.members[from].ballot;
-                let promised = state.members[to].voter.promise(now, leader, LONG_TIMEOUT).ok()?;
+                let follower = &mut state.members[to];
+                let mut promised = follower.voter.promise(now, leader, LONG_TIMEOUT).ok()?;
+                if !self.0.has(Rule::SuccessorWaits)
+                    && follower.ballot == leader
+                    && follower.casting.is_none()
+                {
+                    promised = promised.max(DEFAULT_TIMEOUT);
+                }
                 let answer = Answer { leader, from: to, sent: now, promised };
                 if !is_answer_late {
                     self.deliver(&mut state, answer);
@@ -240,13 +253,16 @@ impl Model for Lease {
                 state.faults += 1;
             }
         }
+        for at in 0..self.0.voters {
+            state.holders |= u8::from(state.holds_lease(at)) << at;
+        }
         Some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("two members never hold the lease at once", |_, state: &State| {
-                (0..state.members.len()).filter(|at| state.holds_lease(*at)).count() < 2
+                state.holders.count_ones() < 2
             }),
             Property::sometimes("the lease moves", |_, state: &State| state.holds_lease(1)),
         ]

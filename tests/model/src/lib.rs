@@ -39,6 +39,8 @@ pub enum Rule {
     RecordCoversPromise,
     /// A leader gives up the lease before it releases its followers.
     LeaderReleasesFirst,
+    /// A member supports no successor while the previous holder may count on the lease.
+    SuccessorWaits,
 }
 
 impl Rule {
@@ -46,7 +48,7 @@ impl Rule {
     pub const HISTORY: [Rule; 4] =
         [Rule::AddressedVotes, Rule::AddressedAppends, Rule::UnanimousFounding, Rule::FreshFoundingTerm];
     /// The rules that [`check_lease`] depends on.
-    pub const LEASE: [Rule; 7] = [
+    pub const LEASE: [Rule; 8] = [
         Rule::VoteWaits,
         Rule::VoteEndsPromises,
         Rule::LeaseCountsFromSending,
@@ -54,6 +56,7 @@ impl Rule {
         Rule::PromiseIsRecorded,
         Rule::RecordCoversPromise,
         Rule::LeaderReleasesFirst,
+        Rule::SuccessorWaits,
     ];
 }
 

@@ -10,6 +10,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use store_api::{LeaderLease, MemberId, Term};
+use store_election::LEASE_NOTICE;
 use store_env::{BootInstant, Env};
 use tokio::sync::watch;
 
@@ -114,7 +115,7 @@ impl<E: Env> Leadership<E> {
             if term != leader.term {
                 return None;
             }
-            until.since(now)
+            until.since(now).min(LEASE_NOTICE)
         } else {
             let (term, until) = *self.announced.lock();
             if term == leader.term { until.since(now) } else { Duration::ZERO }
