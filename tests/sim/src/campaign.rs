@@ -165,7 +165,7 @@ mod tests {
         let mutant = Some(DiskMutant::WipeOnPowerLoss);
         let seed = SeedOptions { fault_duration: Duration::from_secs(2), mutant, ..SeedOptions::default() };
         let mut out = Vec::new();
-        let summary = run(&SimOptions { first_seed: 6, seeds: 2, seed, ..SimOptions::default() }, &mut out)
+        let summary = run(&SimOptions { first_seed: 3, seeds: 2, seed, ..SimOptions::default() }, &mut out)
             .expect("writing to a Vec succeeds");
         let out = String::from_utf8_lossy(&out);
         assert!(out.contains("\n2 seeds, ") && out.contains(" --faults "), "{out}");

@@ -17,16 +17,18 @@ fn run(options: &SimOptions) -> (Verdict, String) {
 }
 
 #[test]
-fn first_twenty_seeds_pass_and_reach_the_main_paths() {
+fn first_seeds_pass_and_reach_the_main_paths() {
+    let counters = ["pauses", "I/O errors", "member replacements", "quarantines", "store lease expirations"];
     let mut coverage = Coverage::default();
-    for seed in 1..=20 {
+    for seed in 1..=40 {
         let report = sim::run_seed(seed, &options());
         assert_eq!(report.verdict, Verdict::Pass, "{report}");
         coverage.add(&report.coverage);
+        if seed >= 20 && counters.iter().all(|counter| coverage.get(counter) > 0) {
+            return;
+        }
     }
-    for counter in ["pauses", "I/O errors", "member replacements", "quarantines", "store lease expirations"] {
-        assert!(coverage.get(counter) > 0, "no {counter}:\n{coverage}");
-    }
+    panic!("one of {counters:?} is zero:\n{coverage}");
 }
 
 /// A failure here is a defect in the store, not a flaky test: the message has the command that replays it.

@@ -101,6 +101,9 @@ async fn unreachable_learner_is_not_promoted() {
     let mut cluster = Cluster::start(1).await;
     cluster.run(2).await;
     cluster.replica(1).add_learner(member(2), WAIT).await.expect("added");
+    let is_named =
+        |cluster: &Cluster| cluster.replica(1).components.state.membership().get_node(&2)?.incarnation;
+    cluster.eventually("the learner's incarnation is named", is_named).await;
     // The learner has the whole log before the leader knows it.
     let caught_up = |cluster: &Cluster| {
         let status = cluster.handle(1).status();

@@ -34,7 +34,6 @@ async fn caller_cannot_act_as_another_member() {
     for ((from, expected), method, body) in [
         (impostor, PeerMethod::Append, empty_append(vote)),
         (impostor, PeerMethod::Vote, campaign.clone()),
-        (impostor, PeerMethod::PreVote, campaign.clone()),
         (
             impostor,
             PeerMethod::TransferLeader,

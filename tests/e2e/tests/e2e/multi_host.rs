@@ -259,9 +259,9 @@ fn recover_from_two_lost_hosts(dir: &Path, hosts: &[Host], kubectl: &Kubectl) ->
     let log = dir.join("master-4.log");
     fs::remove_file(&log)?;
     let _removed = start_fourth()?;
-    let logged = eventually("the removed master reports that it cannot serve", 2 * READY, || {
+    let logged = eventually("the removed master reports its removal", 2 * READY, || {
         let logged = fs::read_to_string(&log)?;
-        ensure!(logged.contains("master cannot serve"), "{logged}");
+        ensure!(logged.contains("permanently removed from the cluster"), "{logged}");
         Ok(logged)
     })?;
     ensure!(!logged.contains("master is serving"), "{logged}");
