@@ -108,10 +108,11 @@ pub struct Voter {
     /// The end of the latest promise, and the term of the leader that got it.
     promised_until: BootInstant,
     promised_to: Term,
-    /// The latest lease holder that this member has supported, which may be itself, and the time from which it may
-    /// support another.
-    supported: Option<MemberId>,
+    /// The latest leader whose lease this member has supported, which may be itself, and until when.
+    supported: MemberId,
     supported_until: BootInstant,
+    /// The time until which an earlier holder may count on this member.
+    notice_until: BootInstant,
     /// The leaders of this and earlier terms will never hold the lease again.
     released: Term,
     /// The time for which this member is certain to withhold its vote after a restart.
@@ -131,17 +132,19 @@ impl Voter {
     ) -> Voter {
         let recorded_timeout = recorded_timeout.max(DEFAULT_TIMEOUT);
         let may_have_promised = ballot.is_some_and(|ballot| ballot.member != me);
-        let supported_until = ballot.map_or(BootInstant(0), |_| now.plus(SUCCESSION_DELAY));
+        let notice_until = ballot.map_or(BootInstant(0), |_| now.plus(SUCCESSION_DELAY));
+        let promised_until = if may_have_promised { now.plus(recorded_timeout) } else { BootInstant(0) };
         let ballot = ballot.unwrap_or_default();
         Voter {
             me,
             incarnation,
             ballot,
             is_synced: true,
-            promised_until: if may_have_promised { now.plus(recorded_timeout) } else { BootInstant(0) },
+            promised_until,
             promised_to: ballot.term,
-            supported: None,
-            supported_until,
+            supported: ballot.member,
+            supported_until: promised_until,
+            notice_until,
             released: Term(0),
             recorded_timeout,
             followers: BTreeMap::new(),
@@ -253,15 +256,13 @@ impl Voter {
     /// Supports the lease of `holder`, which has been elected by `now`, for `time`. Returns false if the previous
     /// holder may still count on this member.
     fn support(&mut self, now: BootInstant, holder: MemberId, time: Duration) -> bool {
-        if self.supported != Some(holder) {
-            self.supported_until = self.supported_until.min(now.plus(SUCCESSION_DELAY));
-            if now < self.supported_until {
-                return false;
-            }
+        if self.supported != holder {
+            self.notice_until = self.notice_until.max(self.supported_until.min(now.plus(SUCCESSION_DELAY)));
+            self.supported = holder;
+            self.supported_until = BootInstant(0);
         }
-        self.supported = Some(holder);
         self.supported_until = self.supported_until.max(now.plus(time));
-        true
+        now >= self.notice_until
     }
 
     /// Records the answer to a heartbeat that this member sent at `sent` as the leader of `term`.
@@ -274,7 +275,8 @@ impl Voter {
 
     /// Returns the end of the lease, if this member holds it at `now` as the leader of `term`.
     pub fn lease(&self, now: BootInstant, term: Term, voters: &Voters) -> Option<BootInstant> {
-        let supports_another = self.supported != Some(self.me) && now < self.supported_until;
+        let supports_another =
+            now < self.notice_until || (self.supported != self.me && now < self.supported_until);
         if !self.may_lead(term) || supports_another {
             return None;
         }

@@ -235,6 +235,8 @@ impl Model for Lease {
                 }
                 state.members[at] =
                     Member { voter, ballot, timeout, casting: None, is_campaigning: false, votes: 0 };
+                // A call ends with the process that made it.
+                state.in_flight.take_if(|answer| answer.leader.member == id(at));
                 state.faults += 1;
             }
             Step::Lower(at) => {

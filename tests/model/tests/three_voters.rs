@@ -2,8 +2,9 @@
 
 use model::{Bounds, Outcome, Rule, check_history, check_lease};
 
+/// Some rules matter only after two faults. `make acceptance` does the whole search with that many, which takes minutes.
 fn check(search: fn(Bounds) -> Outcome, bounds: Bounds, rules: &[Rule]) {
-    let outcome = search(bounds);
+    let outcome = search(Bounds { faults: 1, ..bounds });
     assert!(outcome.violation.is_none() && outcome.unreached.is_empty(), "{outcome}");
     for rule in rules {
         let outcome = search(Bounds { without: Some(*rule), ..bounds });

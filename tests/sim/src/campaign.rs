@@ -168,7 +168,7 @@ mod tests {
         let summary = run(&SimOptions { first_seed: 3, seeds: 2, seed, ..SimOptions::default() }, &mut out)
             .expect("writing to a Vec succeeds");
         let out = String::from_utf8_lossy(&out);
-        assert!(out.contains("\n2 seeds, ") && out.contains(" --faults "), "{out}");
+        assert!(out.contains("\n2 seeds, ") && out.contains(" --faults"), "{out}");
         let (seed, smallest) = summary.example.expect("a seed fails");
         assert_eq!(run_seed(seed, &smallest).verdict, summary.verdict, "{out}");
     }
