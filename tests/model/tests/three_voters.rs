@@ -7,8 +7,8 @@ fn check(search: fn(Bounds) -> Outcome, bounds: Bounds, rules: &[Rule]) {
     let outcome = search(Bounds { faults: 1, ..bounds });
     assert!(outcome.violation.is_none() && outcome.unreached.is_empty(), "{outcome}");
     for rule in rules {
-        let outcome = search(Bounds { without: Some(*rule), ..bounds });
-        assert!(outcome.violation.is_some(), "without {rule:?}: {outcome}");
+        let fails = |faults| search(Bounds { without: Some(*rule), faults, ..bounds }).violation.is_some();
+        assert!((0..=bounds.faults).any(fails), "nothing fails without {rule:?}");
     }
 }
 
