@@ -3,6 +3,9 @@
 //! A pod's cgroup weighs it against other pods; the runtime manages the container cgroups below it. The
 //! values are computed in [`crate::qos`].
 
+pub(crate) mod hierarchy;
+mod slices;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirEntry};
 use std::io;
@@ -12,16 +15,54 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Pod, PodSpec};
 use client::pod_resources::qos_class;
+use nix::sys::signal::{self, Signal};
+use nix::unistd::Pid;
 
 use crate::admission::fit::AdmittedPods;
-use crate::config::KubeletConfig;
+use crate::cgroups::hierarchy::{Hierarchy, QOS_CGROUPS};
+use crate::config::{CgroupDriver, KubeletConfig};
 use crate::context::{NodeContext, node_ref};
-use crate::pod::identity;
 use crate::qos::{CgroupLimits, PERIOD_MICROS, SHARES_MIN, pod_limits, shares};
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// Interval at which the Burstable CPU shares are updated and orphaned cgroups are removed.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
+/// A killed process can take seconds to exit, for example during slow disk I/O, and pins its cgroup.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns whether the host has only the unified hierarchy.
+pub(crate) fn is_v2() -> bool {
+    Path::new(ROOT).join("cgroup.controllers").exists()
+}
+
+/// Returns the mount point of the hierarchy that has the memory controller.
+pub(crate) fn memory_mount() -> PathBuf {
+    if is_v2() { ROOT.into() } else { Path::new(ROOT).join("memory") }
+}
+
+/// Returns how much memory a cgroup can still take before its limit, in bytes, counting inactive page cache as free.
+/// Returns `None` if the cgroup is missing or, under v2, has no limit.
+pub(crate) fn memory_available_bytes(cgroup: &str) -> Option<u64> {
+    let dir = memory_mount().join(cgroup.trim_matches('/'));
+    let [limit, usage, inactive] = match is_v2() {
+        true => ["memory.max", "memory.current", "inactive_file "],
+        false => ["memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file "],
+    };
+    let stat = fs::read_to_string(dir.join("memory.stat")).ok()?;
+    let inactive: u64 = stat.lines().find_map(|line| line.strip_prefix(inactive))?.parse().ok()?;
+    let working_set = read_number(&dir.join(usage))?.saturating_sub(inactive);
+    Some(read_number(&dir.join(limit))?.saturating_sub(working_set))
+}
+
+/// Returns the number of processes and threads in a cgroup, or `None` if it is missing.
+pub(crate) fn processes(cgroup: &str) -> Option<u64> {
+    let mount = if is_v2() { ROOT.into() } else { Path::new(ROOT).join("pids") };
+    read_number(&mount.join(cgroup.trim_matches('/')).join("pids.current"))
+}
+
+fn read_number(file: &Path) -> Option<u64> {
+    fs::read_to_string(file).ok()?.trim().parse().ok()
+}
 
 /// Returns the total CPU shares of all Burstable pods.
 fn burstable_shares(pods: &[Arc<Pod>]) -> i64 {
@@ -40,9 +81,7 @@ fn files(is_v2: bool, cgroup: &str, limits: &CgroupLimits) -> Vec<(PathBuf, Stri
     };
     let mut files = Vec::new();
     if is_v2 {
-        // Convert v1 shares (2 to 262144) to a v2 weight (1 to 10000).
-        let weight = 1 + (limits.cpu_shares - SHARES_MIN) * 9999 / 262_142;
-        files.push((path("", "cpu.weight"), weight.to_string()));
+        files.push((path("", "cpu.weight"), limits.cpu_weight().to_string()));
         let quota = limits.cpu_quota_micros.map_or_else(|| "max".to_owned(), |quota| quota.to_string());
         files.push((path("", "cpu.max"), format!("{quota} {PERIOD_MICROS}")));
         let memory = limits.memory_bytes.map_or_else(|| "max".to_owned(), |bytes| bytes.to_string());
@@ -60,10 +99,31 @@ fn files(is_v2: bool, cgroup: &str, limits: &CgroupLimits) -> Vec<(PathBuf, Stri
     files
 }
 
-/// Creates a cgroup and its ancestors, and applies `limits`.
+/// Creates a cgroup through the hierarchy's driver, and applies `limits`.
+async fn apply(hierarchy: &Hierarchy, cgroup: &str, limits: &CgroupLimits) -> io::Result<()> {
+    match hierarchy.driver {
+        CgroupDriver::Cgroupfs => write(cgroup, limits),
+        CgroupDriver::Systemd => slices::apply(cgroup, limits, is_v2()).await,
+    }
+}
+
+/// Starts the slices above those of pods, which systemd would otherwise create with its default dependencies.
+pub(crate) async fn start_slices(config: &KubeletConfig) -> io::Result<()> {
+    let hierarchy = Hierarchy::of(config);
+    if has_running_pods(&hierarchy, config) {
+        return Ok(());
+    }
+    for cgroup in parents(&hierarchy) {
+        apply(&hierarchy, &cgroup, &CgroupLimits { cpu_shares: SHARES_MIN, ..CgroupLimits::default() })
+            .await?;
+    }
+    Ok(())
+}
+
+/// Creates a cgroup and its ancestors in the file system, and applies `limits`.
 pub(crate) fn write(cgroup: &str, limits: &CgroupLimits) -> io::Result<()> {
     let root = Path::new(ROOT);
-    let is_v2 = root.join("cgroup.controllers").exists();
+    let is_v2 = is_v2();
     if is_v2 {
         // In v2, each ancestor must enable the controllers for its children.
         let mut dir = root.to_owned();
@@ -101,23 +161,102 @@ fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(dir).into_iter().flatten().flatten()
 }
 
-/// Removes a cgroup and its descendants, unless any of them contains a process.
-fn remove_if_unused(dir: &Path) {
-    fn is_unused(dir: &Path) -> bool {
-        fs::read(dir.join("cgroup.procs")).is_ok_and(|pids| pids.is_empty())
-            && below(dir).all(|dir| is_unused(&dir))
-    }
-    fn below(dir: &Path) -> impl Iterator<Item = PathBuf> {
-        entries(dir).map(|entry| entry.path()).filter(|path| path.is_dir())
-    }
+fn children(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    entries(dir).map(|entry| entry.path()).filter(|path| path.is_dir())
+}
+
+/// Returns the processes in a cgroup and its descendants. Those of other PID namespaces are missing, or zero.
+fn pids(dir: &Path) -> Vec<i32> {
+    let own = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+    let mut all: Vec<i32> = own.lines().filter_map(|line| line.parse().ok()).collect();
+    all.extend(children(dir).flat_map(|child| pids(&child)));
+    all
+}
+
+fn is_used(cgroup: &str) -> bool {
+    dirs(cgroup).iter().any(|dir| !pids(dir).is_empty())
+}
+
+/// Removes a cgroup and its descendants as far as they have no processes.
+fn remove_dirs(cgroup: &str) {
     fn remove(dir: &Path) {
-        below(dir).for_each(|dir| remove(&dir));
-        // This fails harmlessly if a process has joined in the meantime.
+        children(dir).for_each(|dir| remove(&dir));
+        // The kernel refuses while the cgroup has a process.
         let _ = fs::remove_dir(dir);
     }
-    if is_unused(dir) {
-        remove(dir);
+    dirs(cgroup).iter().for_each(|dir| remove(dir));
+}
+
+/// Removes a cgroup and its descendants, unless any of them contains a process.
+pub(crate) async fn remove_if_unused(hierarchy: &Hierarchy, cgroup: &str) {
+    if dirs(cgroup).is_empty() || is_used(cgroup) {
+        return;
     }
+    if hierarchy.driver == CgroupDriver::Systemd
+        && let Err(error) = slices::stop(cgroup).await
+    {
+        tracing::debug!(%error, cgroup, "failed to stop slice");
+    }
+    // Under v1, systemd does not know the hierarchies that only the runtime uses.
+    remove_dirs(cgroup);
+}
+
+/// Kills the processes in a cgroup and its descendants, and removes them.
+pub(crate) async fn kill(hierarchy: &Hierarchy, cgroup: &str) {
+    let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
+    while !hierarchy.name().is_empty() && tokio::time::Instant::now() < deadline {
+        for pid in dirs(cgroup).iter().flat_map(|dir| pids(dir)).filter(|pid| *pid > 0) {
+            // It may have exited meanwhile.
+            let _ = signal::kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+        remove_if_unused(hierarchy, cgroup).await;
+        if dirs(cgroup).is_empty() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Kills the processes of this worker's pods, and removes their cgroups.
+pub(crate) async fn kill_pods(hierarchy: &Hierarchy, config: &KubeletConfig) {
+    let own = pod_uids(hierarchy).into_iter().filter(|uid| config.pod_dir(uid).exists());
+    let cgroups: Vec<String> = own.flat_map(|uid| hierarchy.pod_in_any_class(&uid)).collect();
+    futures::future::join_all(cgroups.iter().map(|cgroup| kill(hierarchy, cgroup))).await;
+}
+
+/// Returns whether a pod of this worker has a process in `hierarchy`.
+pub(crate) fn has_running_pods(hierarchy: &Hierarchy, config: &KubeletConfig) -> bool {
+    let own = pod_uids(hierarchy).into_iter().filter(|uid| config.pod_dir(uid).exists());
+    own.flat_map(|uid| hierarchy.pod_in_any_class(&uid)).any(|cgroup| is_used(&cgroup))
+}
+
+/// Returns whether a pod that this worker does not know has a process in `hierarchy`. Removes the empty cgroups of
+/// such pods, since only that failing reveals the processes of another PID namespace.
+pub(crate) fn has_foreign_pods(hierarchy: &Hierarchy, config: &KubeletConfig) -> bool {
+    let foreign = pod_uids(hierarchy).into_iter().filter(|uid| !config.pod_dir(uid).exists());
+    for cgroup in foreign.flat_map(|uid| hierarchy.pod_in_any_class(&uid)) {
+        if !is_used(&cgroup) {
+            remove_dirs(&cgroup);
+        }
+        if !dirs(&cgroup).is_empty() {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns the cgroups that contain those of pods, the root first.
+fn parents(hierarchy: &Hierarchy) -> Vec<String> {
+    [hierarchy.root()].into_iter().chain(QOS_CGROUPS.map(|qos| hierarchy.path(&[qos]))).collect()
+}
+
+/// Returns the UIDs of the pods that have a cgroup.
+fn pod_uids(hierarchy: &Hierarchy) -> BTreeSet<String> {
+    let mut uids = BTreeSet::new();
+    for parent in parents(hierarchy).iter().flat_map(|parent| dirs(parent)) {
+        uids.extend(entries(&parent).filter_map(|entry| hierarchy.pod_uid(entry.file_name().to_str()?)));
+    }
+    uids
 }
 
 /// Periodically applies the node-wide limit and the QoS CPU shares, and removes orphaned cgroups. This
@@ -129,7 +268,9 @@ pub(crate) async fn run(
     memory_bytes: i128,
 ) {
     let share = |cpu_shares| CgroupLimits { cpu_shares, ..CgroupLimits::default() };
-    let root = node.config.cgroup_root.trim_end_matches('/').to_owned();
+    let hierarchy = Hierarchy::of(&node.config);
+    let root = hierarchy.root();
+    let mut applied = Vec::new();
     let mut warned = false;
     let mut enforced = false;
     let whole = CgroupLimits {
@@ -137,13 +278,20 @@ pub(crate) async fn run(
         ..share(shares(cpu_milli))
     };
     loop {
-        let mut all = vec![(root.clone(), whole), (format!("{root}/besteffort"), share(SHARES_MIN))];
+        let mut all = vec![(root.clone(), whole), (hierarchy.path(&["besteffort"]), share(SHARES_MIN))];
         // Keep the existing shares until the set of pods is known.
         let is_known = admitted.is_complete();
         if is_known {
-            all.push((format!("{root}/burstable"), share(burstable_shares(&admitted.list()))));
+            all.push((hierarchy.path(&["burstable"]), share(burstable_shares(&admitted.list()))));
         }
-        let written = all.iter().try_for_each(|(cgroup, limits)| write(cgroup, limits));
+        let mut written = Ok(());
+        for entry in &all {
+            // Files are checked each time, because others can change them. systemd keeps its own.
+            if hierarchy.driver == CgroupDriver::Cgroupfs || !applied.contains(entry) {
+                written = written.and(apply(&hierarchy, &entry.0, &entry.1).await);
+            }
+        }
+        applied = if written.is_ok() { all } else { Vec::new() };
         match written {
             Ok(()) if !std::mem::replace(&mut enforced, true) => {
                 let message = "Updated Node Allocatable limit across pods";
@@ -156,50 +304,45 @@ pub(crate) async fn run(
             _ => {}
         }
         if is_known {
-            remove_orphans(&node.config, &admitted);
+            remove_orphans(&node.config, &admitted).await;
         }
         tokio::time::sleep(SYNC_INTERVAL).await;
     }
 }
 
 /// Removes the cgroups of a terminated pod.
-pub(crate) fn remove_pod(config: &KubeletConfig, uid: &str) {
-    for qos in ["Guaranteed", "Burstable", "BestEffort"] {
-        let cgroup = identity::cgroup_parent(config, qos, uid);
-        dirs(&cgroup).iter().for_each(|dir| remove_if_unused(dir));
+pub(crate) async fn remove_pod(config: &KubeletConfig, uid: &str) {
+    let hierarchy = Hierarchy::of(config);
+    for cgroup in hierarchy.pod_in_any_class(uid) {
+        remove_if_unused(&hierarchy, &cgroup).await;
     }
 }
 
 /// Removes the cgroups of pods that are no longer on the node. They leak when a process outlives the
 /// pod's cleanup, such as a shim whose containerd was killed.
-fn remove_orphans(config: &KubeletConfig, admitted: &AdmittedPods) {
-    let root = &config.cgroup_root;
-    let parents = [root.clone(), format!("{root}/burstable"), format!("{root}/besteffort")];
-    let pods = parents.iter().flat_map(|parent| dirs(parent)).flat_map(|parent| {
-        let names = entries(&parent).map(|entry| entry.file_name().to_string_lossy().into_owned());
-        names.filter_map(|name| name.strip_prefix("pod").map(str::to_owned)).collect::<Vec<_>>()
-    });
-    let uids: BTreeSet<String> = pods.collect();
-    for uid in uids.iter().filter(|uid| !admitted.contains(uid)) {
-        remove_pod(config, uid);
+async fn remove_orphans(config: &KubeletConfig, admitted: &AdmittedPods) {
+    for uid in pod_uids(&Hierarchy::of(config)) {
+        if !admitted.contains(&uid) {
+            remove_pod(config, &uid).await;
+        }
     }
 }
 
 /// Creates a pod's cgroup. Must be called before its sandbox is created.
-pub(crate) fn create_pod(config: &KubeletConfig, pod: &Pod) -> io::Result<()> {
+pub(crate) async fn create_pod(config: &KubeletConfig, pod: &Pod) -> io::Result<()> {
     let Some(spec) = &pod.spec else { return Ok(()) };
-    update_pod(config, pod, spec, &pod_limits(spec))
+    update_pod(config, pod, spec, pod_limits(spec)).await
 }
 
 /// Applies `limits` to a pod's cgroup.
-pub(crate) fn update_pod(
+pub(crate) async fn update_pod(
     config: &KubeletConfig,
     pod: &Pod,
     spec: &PodSpec,
-    limits: &CgroupLimits,
+    limits: CgroupLimits,
 ) -> io::Result<()> {
-    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    write(&identity::cgroup_parent(config, qos_class(spec), uid), limits)
+    let (hierarchy, uid) = (Hierarchy::of(config), pod.metadata.uid.as_deref().unwrap_or_default());
+    apply(&hierarchy, &hierarchy.pod(qos_class(spec), uid), &limits).await
 }
 
 #[cfg(test)]

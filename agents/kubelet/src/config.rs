@@ -47,6 +47,11 @@ pub struct KubeletConfig {
     /// Directory for pod logs (upstream's `podLogsDir`), with one `NAMESPACE_NAME_UID` subdirectory per pod.
     /// Workers on the same host may share it.
     pub pod_logs_dir: PathBuf,
+    /// Directory for a link to each container's log, normally `/var/log/containers`. Workers may share it.
+    pub container_logs_dir: Option<PathBuf>,
+    /// Whether to use the conventional paths of a node, such as `/etc/cni/net.d` and the cgroup `kubepods`, as far as
+    /// nothing else on the host does.
+    pub prefers_host_layout: bool,
     /// The container runtime to use.
     pub containerd: Containerd,
     /// Pod network provider.
@@ -61,8 +66,12 @@ pub struct KubeletConfig {
     pub server: ServerConfig,
     /// Pod capacity that the Node reports (upstream's `maxPods`).
     pub pods_max: u32,
-    /// Parent cgroup of all pod cgroups, such as `/kubepods`. Must be unique per worker on a host.
+    /// Parent cgroup of all pod cgroups unless the worker gets `kubepods`. Must be unique per worker on a host.
     pub cgroup_root: String,
+    /// The cgroup driver of a managed containerd. An existing runtime reports its own.
+    pub cgroup_driver: CgroupDriver,
+    /// Whether an OOM kill under cgroup v2 ends only one process of a container, as it does under v1.
+    pub single_process_oom_kill: bool,
     /// Interval between renewals of the node Lease.
     pub lease_renew_interval: Duration,
     /// Validity of the node Lease after a renewal.
@@ -96,12 +105,21 @@ pub struct KubeletConfig {
     pub image_gc_age_min: Duration,
 }
 
+/// The owner of the cgroups of pods and containers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CgroupDriver {
+    /// The kubelet and the runtime write to the cgroup file system.
+    Cgroupfs,
+    /// They ask systemd for slices and scopes.
+    Systemd,
+}
+
 /// Settings of graceful node shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct ShutdownConfig {
     /// Canceled when the host shuts down. The kubelet then terminates its pods and stops.
     pub requested: CancellationToken,
-    /// The total time for terminating pods.
+    /// The total time for terminating pods. If it is zero, their containers are stopped and start again after the boot.
     pub grace_period: Duration,
     /// The part of it that is reserved for critical pods.
     pub critical_pods_grace_period: Duration,
@@ -126,6 +144,12 @@ pub struct ManagedContainerd {
     pub state_dir: PathBuf,
     /// Directory of the CNI plugin binaries.
     pub cni_bin_dir: PathBuf,
+    /// Whether the plugins may be linked into `/opt/cni/bin`, which then replaces `cni_bin_dir`.
+    pub links_cni_plugins: bool,
+    /// Directory of TOML files that are merged into containerd's configuration. It need not exist.
+    pub drop_in_dir: Option<PathBuf>,
+    /// Whether the socket and the network namespaces are at their conventional paths.
+    pub(crate) has_host_layout: bool,
     /// Registries to access over plain HTTP, such as `10.0.0.1:5000`.
     pub plain_http_registries: Vec<String>,
     /// Mirrors, credentials and CAs of registries.
@@ -182,6 +206,8 @@ impl KubeletConfig {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: None,
             pod_logs_dir: root_dir.join("logs"),
+            container_logs_dir: None,
+            prefers_host_layout: false,
             root_dir,
             containerd,
             pod_network: PodNetwork::Bridge { bridge: "cni0".to_owned(), mtu: 0 },
@@ -190,7 +216,9 @@ impl KubeletConfig {
             policy_enforcer: None,
             server,
             pods_max: 110,
-            cgroup_root: "/kubepods".to_owned(),
+            cgroup_root: "/xebec".to_owned(),
+            cgroup_driver: CgroupDriver::Cgroupfs,
+            single_process_oom_kill: false,
             lease_renew_interval: Duration::from_secs(10),
             lease_duration: Duration::from_secs(40),
             node_status_interval: Duration::from_secs(10),
@@ -246,6 +274,9 @@ impl ManagedContainerd {
             binary: "containerd".into(),
             state_dir: state_dir.into(),
             cni_bin_dir: "/usr/lib/cni".into(),
+            links_cni_plugins: true,
+            drop_in_dir: None,
+            has_host_layout: false,
             plain_http_registries: Vec::new(),
             registries: Registries::default(),
             snapshotter: "overlayfs".to_owned(),

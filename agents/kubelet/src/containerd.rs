@@ -5,6 +5,7 @@
 //! kubelet that uses the same directories adopts it.
 
 pub(crate) mod import;
+mod layers;
 mod orphans;
 pub(crate) mod pause;
 mod process;
@@ -12,9 +13,11 @@ mod settings;
 mod shared_dirs;
 pub(crate) mod teardown;
 
+use std::path::Path;
+
 use component_base::Tasks;
 
-use crate::config::{Containerd, KubeletConfig};
+use crate::config::{CgroupDriver, Containerd, KubeletConfig};
 use crate::containerd::process::{Process, check_version};
 use crate::cri::Cri;
 use crate::error::KubeletError;
@@ -23,26 +26,16 @@ use crate::error::KubeletError;
 /// image. It runs until `tasks` stop.
 pub(crate) async fn start(config: &KubeletConfig, tasks: &Tasks) -> Result<Cri, KubeletError> {
     match &config.containerd {
-        Containerd::Endpoint(socket) => {
-            let cri = Cri::connect(socket).await.map_err(|error| {
-                KubeletError::Containerd(format!(
-                    "{}: start the runtime that serves this socket (such as containerd 1.6 or later), or omit the \
-                     socket to let the worker run its own",
-                    error.message
-                ))
-            })?;
-            check_version(&cri).await?;
-            if cri.uses_systemd_cgroups().await {
-                return Err(KubeletError::Containerd(
-                    "the runtime uses the systemd cgroup driver, which is not supported: configure it for cgroupfs \
-                     (SystemdCgroup = false), or omit its socket to let the worker run its own containerd".to_owned(),
-                ));
-            }
-            Ok(cri)
-        }
+        Containerd::Endpoint(socket) => connect(socket).await,
         Containerd::Managed(managed) => {
-            let (process, child) = Process::adopt_or_start(config, managed).await?;
+            let is_changed = settings::write(config, managed)?;
+            let process = Process::new(config, managed);
+            if is_changed {
+                process.stop_adopted().await;
+            }
+            let child = process.adopt_or_start().await?;
             let cri = process.wait_until_ready(&child).await?;
+            process.recover(&cri).await;
             import::pause_image(&cri).await.map_err(|error| {
                 KubeletError::Containerd(format!("failed to import the pause image: {error}"))
             })?;
@@ -50,4 +43,22 @@ pub(crate) async fn start(config: &KubeletConfig, tasks: &Tasks) -> Result<Cri, 
             Ok(cri)
         }
     }
+}
+
+/// Returns the cgroup driver of an existing runtime.
+pub(crate) async fn cgroup_driver(socket: &Path) -> Result<CgroupDriver, KubeletError> {
+    let uses_systemd = connect(socket).await?.uses_systemd_cgroups().await;
+    Ok(if uses_systemd { CgroupDriver::Systemd } else { CgroupDriver::Cgroupfs })
+}
+
+async fn connect(socket: &Path) -> Result<Cri, KubeletError> {
+    let cri = Cri::connect(socket).await.map_err(|error| {
+        KubeletError::Containerd(format!(
+            "{}: start the runtime that serves this socket (such as containerd 1.6 or later), or omit the socket to \
+             let the worker run its own",
+            error.message
+        ))
+    })?;
+    check_version(&cri).await?;
+    Ok(cri)
 }

@@ -16,7 +16,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use crate::metrics;
+use crate::{cni_cache, metrics};
 
 /// The containerd namespace used by the CRI plugin.
 pub(crate) const NAMESPACE: &str = "k8s.io";
@@ -178,18 +178,31 @@ impl Cri {
             .pod_sandbox_id)
     }
 
+    /// Stops a sandbox and releases its network, even if a power failure has damaged the CNI cache.
     pub(crate) async fn stop_sandbox(&self, id: &str) -> Result<(), CriError> {
-        let request = cri::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        ignore_not_found(
-            call("stop_podsandbox", SANDBOX_TIMEOUT, self.runtime.clone().stop_pod_sandbox(request)).await,
-        )
+        let stop = || async move {
+            let request = cri::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
+            let mut runtime = self.runtime.clone();
+            ignore_not_found(
+                call("stop_podsandbox", SANDBOX_TIMEOUT, runtime.stop_pod_sandbox(request)).await,
+            )
+        };
+        match stop().await {
+            Err(_) if cni_cache::remove_damaged(id) => stop().await,
+            stopped => stopped,
+        }
     }
 
     pub(crate) async fn remove_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        ignore_not_found(
+        let removed = ignore_not_found(
             call("remove_podsandbox", CALL_TIMEOUT, self.runtime.clone().remove_pod_sandbox(request)).await,
-        )
+        );
+        if removed.is_err() {
+            // The runtime stops the sandbox first, so the caller's next attempt may need this.
+            cni_cache::remove_damaged(id);
+        }
+        removed
     }
 
     pub(crate) async fn containers(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::Container>, CriError> {

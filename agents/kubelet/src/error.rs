@@ -17,6 +17,20 @@ pub enum KubeletError {
         /// The invalid part of it.
         value: String,
     },
+    /// The reservations leave nothing of this resource to pods.
+    #[error(
+        "invalid Node Allocatable configuration: the reservation of {0} is not below the node's capacity; lower \
+         --kube-reserved or --system-reserved"
+    )]
+    ReservedEverything(&'static str),
+    /// A drop-in of containerd's configuration is invalid.
+    #[error("invalid containerd drop-in {}: {reason}", .path.display())]
+    DropIn {
+        /// The file.
+        path: std::path::PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
     /// A soft eviction threshold for this signal has no grace period.
     #[error(
         "invalid kubelet configuration: grace period must be specified for the soft eviction threshold {0}"

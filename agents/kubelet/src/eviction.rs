@@ -15,6 +15,7 @@ use std::time::Duration;
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::pod_resources::qos_class;
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -30,6 +31,8 @@ use crate::stats::Stats;
 const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 /// Time to wait for a victim beyond its grace period before choosing the next one, as upstream.
 const VICTIM_WAIT: Duration = Duration::from_secs(30);
+/// The longest wait for measurements from after the start of disk pressure. containerd takes them every ten seconds.
+const MEASUREMENT_WAIT: Duration = Duration::from_secs(25);
 
 /// A phase of a graceful node shutdown.
 #[derive(Clone, Copy)]
@@ -143,6 +146,7 @@ pub(crate) async fn run(
     let mut timers = ThresholdTimers::default();
     // UID of the last victim, and the deadline for its termination.
     let mut last_victim: Option<(String, Instant)> = None;
+    let mut disk_short_since: Option<(Timestamp, Instant)> = None;
     // The sender outlives this task.
     while measured.changed().await.is_ok() {
         let snapshot = measured.borrow_and_update().clone();
@@ -171,21 +175,32 @@ pub(crate) async fn run(
                 tracing::warn!(?threshold, available, "eviction threshold met");
             }
         }
+        if met.iter().any(|(threshold, _)| threshold.signal.pressure() == Pressure::Disk) {
+            disk_short_since.get_or_insert((snapshot.at, Instant::now()));
+            stats.request_walk();
+        } else {
+            disk_short_since = None;
+        }
         // Memory takes priority because it is the most urgent.
         let due = timers.due(&met, Instant::now());
         let first = due
             .iter()
             .min_by_key(|(threshold, _)| (threshold.signal != Signal::MemoryAvailable, !threshold.is_hard()));
         let Some((threshold, available)) = first else { continue };
-        last_victim =
-            last_victim.filter(|(uid, until)| snapshot.pods.contains_key(uid) && Instant::now() < *until);
+        let holds_some = |uid: &str| threshold.signal.used(&snapshot, uid).is_some();
+        last_victim = last_victim.filter(|(uid, until)| holds_some(uid) && Instant::now() < *until);
         if found_some || last_victim.is_some() {
             continue;
         }
         let message = format!("Attempting to reclaim {}", threshold.signal.resource());
         node.events.warning(node_ref(&node.config.node_name), "EvictionThresholdMet", message);
-        if threshold.signal.pressure() == Pressure::Disk && image_gc.remove_unused().await {
-            continue;
+        if threshold.signal.pressure() == Pressure::Disk {
+            // Earlier measurements do not show the pod that has just filled the disk.
+            let is_outdated = disk_short_since
+                .is_some_and(|(at, since)| snapshot.disks_at < at && since.elapsed() < MEASUREMENT_WAIT);
+            if image_gc.remove_unused().await || is_outdated {
+                continue;
+            }
         }
         match policy::choose(threshold, *available, &listed, &snapshot, &evicted) {
             Some(victim) => {

@@ -19,23 +19,27 @@
 //! - Entry points: `jobs`, `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
 //!   (node status, lease and routes) and `shutdown`.
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
-//! - Node resources: `eviction`, `images`, `volumes`, `stats`, `containerd`, `cgroups` and `admission`.
-//! - Foundations: `resize`, `qos`, `context`, `pod`, `cri`, `mounts`, `tree`, `backoff`, `registries`, `error` and
-//!   [`config`].
+//! - Node resources: `eviction`, `images`, `volumes`, `stats`, `containerd`, `host_layout`, `cgroups` and
+//!   `admission`.
+//! - Foundations: `resize`, `qos`, `context`, `log_links`, `pod`, `cri`, `cni_cache`, `mounts`, `tree`, `backoff`,
+//!   `registries`, `error` and [`config`].
 
 mod admission;
 mod backoff;
 mod cgroups;
+mod cni_cache;
 pub mod config;
 mod containerd;
 mod context;
 mod cri;
 mod error;
 mod eviction;
+mod host_layout;
 mod images;
 mod jobs;
 #[cfg(test)]
 mod live_tests;
+mod log_links;
 mod metrics;
 mod mounts;
 mod node;
@@ -84,6 +88,7 @@ use crate::stats::Stats;
 use crate::volumes::csi::mounter::CsiVolumes;
 use crate::volumes::manager::create_dirs;
 
+pub use config::CgroupDriver;
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig, ShutdownConfig};
 pub use error::KubeletError;
 pub use mounts::unmount_and_remove;
@@ -96,22 +101,39 @@ const REQUESTS_MAX: usize = 2;
 /// Runs a kubelet until `stop` is cancelled, using the API client of `informers`.
 ///
 /// Pods keep running after it returns, because their shims need neither the kubelet nor containerd. The next
-/// kubelet that uses the same directories adopts them. The caller remains responsible for stopping
-/// `informers`.
+/// kubelet that uses the same directories adopts them. Only a shutdown of the host stops them. The caller remains
+/// responsible for stopping `informers`.
 pub async fn run(
-    config: KubeletConfig,
+    mut config: KubeletConfig,
     informers: Arc<Informers>,
     stop: CancellationToken,
 ) -> Result<(), KubeletError> {
     let thresholds = eviction::thresholds::of(&config)?;
     let reserved = machine::reserved(&config)?;
     let listener = listener::listen(&config.server, config.node_ip).await?;
+    if let Containerd::Endpoint(socket) = &config.containerd {
+        config.cgroup_driver = containerd::cgroup_driver(socket).await?;
+    }
+    let _claims = host_layout::claim(&mut config).await;
+    if config.cgroup_driver == CgroupDriver::Systemd {
+        cgroups::start_slices(&config).await.map_err(io_error("create the slices of pods"))?;
+    }
     // containerd must outlive every task that uses it.
     let containerd = Tasks::new(informers.health());
     let cri = containerd::start(&config, &containerd).await?;
     let limits = Limits { thresholds, reserved };
-    let result = serve(config, limits, &informers, cri, listener, stop).await;
+    let result = serve(config.clone(), limits, &informers, cri.clone(), listener, stop).await;
+    let is_host_stopping = config.shutdown.requested.is_cancelled();
+    if is_host_stopping {
+        shutdown::stop_remaining_pods(&cri).await;
+    }
     containerd.stop().await;
+    if is_host_stopping {
+        containerd::teardown::kill_pods(&config).await;
+    }
+    if matches!(&config.containerd, Containerd::Managed(managed) if managed.has_host_layout) {
+        host_layout::unpublish_sockets();
+    }
     result
 }
 
@@ -133,6 +155,7 @@ async fn serve(
     let runtime = format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v'));
     create_dirs(&config.root_dir).map_err(io_error(format!("create directory {:?}", config.root_dir)))?;
     let machine = machine::MachineInfo::read(&config.root_dir, runtime);
+    machine.check_reserved(limits.reserved)?;
     let allocatable = machine.allocatable(limits.reserved, &limits.thresholds);
     let unreserved = machine.unreserved(limits.reserved);
     let pods = informers.selected::<Pod>(&format!("spec.nodeName={}", config.node_name));

@@ -82,6 +82,11 @@ pub(crate) struct CgroupLimits {
 }
 
 impl CgroupLimits {
+    /// Converts the shares of cgroup v1 (2 to 262144) to a weight of v2 (1 to 10000).
+    pub(crate) fn cpu_weight(self) -> i64 {
+        1 + (self.cpu_shares - SHARES_MIN) * 9999 / (SHARES_MAX - SHARES_MIN)
+    }
+
     /// Returns the more permissive value of each setting.
     pub(crate) fn max(self, other: CgroupLimits) -> CgroupLimits {
         // If either side is unlimited, so is the result.

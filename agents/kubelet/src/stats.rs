@@ -7,6 +7,7 @@ pub(crate) mod machine;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use client::Informer;
@@ -16,11 +17,13 @@ use k8s_cri::v1 as cri;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::cgroups;
+use crate::cgroups::hierarchy::Hierarchy;
 use crate::context::NodeContext;
 use crate::cri::{Cri, CriError};
 use crate::pod::identity::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity, runtime_uid};
 use crate::pod::resources::{has_storage_limit, value};
-use crate::stats::machine::{FileSystem, MachineUsage};
+use crate::stats::machine::{DiskUsage, FileSystem, MachineUsage};
 
 /// Collection interval, which is also the window of CPU usage rates.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
@@ -43,8 +46,24 @@ pub(crate) struct Snapshot {
     pub(crate) image_fs: FileSystem,
     /// Space used by images on `image_fs`.
     pub(crate) images_bytes: u64,
-    /// Pod usage, by runtime UID.
+    /// The memory that pods can still take before their common limit, in bytes.
+    pub(crate) pods_memory_available_bytes: Option<u64>,
+    /// The usage of pods with a running container, by runtime UID.
     pub(crate) pods: BTreeMap<String, PodUsage>,
+    /// What each pod with a container or a volume holds, by runtime UID.
+    pub(crate) holdings: BTreeMap<String, Holdings>,
+    /// The time of the oldest measurement of a disk in `holdings`.
+    pub(crate) disks_at: Timestamp,
+}
+
+/// What evicting a pod would free. A pod that has filled the disk often has no running container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Holdings {
+    /// The sum of writable layers, logs and `volumes`.
+    pub(crate) disk: DiskUsage,
+    /// Processes and threads.
+    pub(crate) processes: u64,
+    volumes: BTreeMap<String, DiskUsage>,
 }
 
 /// Resource usage of one pod.
@@ -53,8 +72,8 @@ pub(crate) struct PodUsage {
     pub(crate) namespace: String,
     pub(crate) name: String,
     pub(crate) containers: Vec<ContainerUsage>,
-    /// Disk usage in bytes, by volume name. Values for volumes without a limit may be a minute old.
-    pub(crate) volumes: BTreeMap<String, u64>,
+    /// Disk usage, by volume name. Values for volumes without a limit may be a minute old.
+    pub(crate) volumes: BTreeMap<String, DiskUsage>,
 }
 
 impl PodUsage {
@@ -64,7 +83,7 @@ impl PodUsage {
 
     pub(crate) fn disk_bytes(&self) -> u64 {
         let containers: u64 = self.containers.iter().map(ContainerUsage::disk_bytes).sum();
-        containers + self.volumes.values().sum::<u64>()
+        containers + self.volumes.values().map(|volume| volume.bytes).sum::<u64>()
     }
 }
 
@@ -101,11 +120,17 @@ impl ContainerUsage {
 /// Publishes the latest snapshot.
 pub(crate) struct Stats {
     latest: watch::Sender<Arc<Snapshot>>,
+    is_walk_requested: AtomicBool,
 }
 
 impl Stats {
     pub(crate) fn new() -> Stats {
-        Stats { latest: watch::Sender::new(Arc::default()) }
+        Stats { latest: watch::Sender::new(Arc::default()), is_walk_requested: AtomicBool::new(false) }
+    }
+
+    /// Makes the next snapshot measure the volumes without a limit too.
+    pub(crate) fn request_walk(&self) {
+        self.is_walk_requested.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn latest(&self) -> Arc<Snapshot> {
@@ -121,15 +146,17 @@ impl Stats {
 /// Collects snapshots periodically.
 pub(crate) async fn run(stats: Arc<Stats>, node: Arc<NodeContext>, pods: Informer<Pod>) {
     let mut pause = FIRST_INTERVAL;
-    let mut all_walked = Instant::now();
+    let mut all_walked = (Instant::now(), Timestamp::now());
     loop {
-        let walks_all = all_walked.elapsed() >= UNLIMITED_INTERVAL;
+        let is_requested = stats.is_walk_requested.swap(false, Ordering::Relaxed);
+        let walks_all = is_requested || all_walked.0.elapsed() >= UNLIMITED_INTERVAL;
         match measure(&node, &pods, stats.latest(), walks_all).await {
-            Ok(snapshot) => {
-                stats.latest.send_replace(Arc::new(snapshot));
+            Ok(mut snapshot) => {
                 if walks_all {
-                    all_walked = Instant::now();
+                    all_walked = (Instant::now(), snapshot.at);
                 }
+                snapshot.disks_at = snapshot.disks_at.min(all_walked.1);
+                stats.latest.send_replace(Arc::new(snapshot));
             }
             Err(error) => tracing::debug!(%error, "failed to collect container stats"),
         }
@@ -148,8 +175,10 @@ async fn measure(
     let containers: HashMap<String, cri::Container> =
         node.cri.containers(&[]).await?.into_iter().map(|c| (c.id.clone(), c)).collect();
     let images_bytes = node.cri.image_bytes().await.unwrap_or_default();
-    let mut snapshot = Snapshot { at: Timestamp::now(), images_bytes, ..Snapshot::default() };
+    let at = Timestamp::now();
+    let mut snapshot = Snapshot { at, disks_at: at, images_bytes, ..Snapshot::default() };
     for stats in stats {
+        add_layer(&mut snapshot, &stats);
         if let Some((uid, pod, container)) = usage(stats, &containers) {
             snapshot.pods.entry(uid).or_insert(pod).containers.push(container);
         }
@@ -157,15 +186,29 @@ async fn measure(
     let targets: Vec<(String, DiskTargets)> = pods.list().iter().map(|pod| disk_targets(node, pod)).collect();
     let root = node.config.root_dir.clone();
     let images = node.config.containerd_root();
+    let hierarchy = Hierarchy::of(&node.config);
     let known = before.clone();
     // Directory walks block on disk I/O.
     let walked = tokio::task::spawn_blocking(move || {
         for (uid, targets) in targets {
+            if !snapshot.holdings.contains_key(&uid)
+                && !targets.volumes.iter().any(|(_, path, _)| path.exists())
+            {
+                continue;
+            }
+            let holdings = snapshot.holdings.entry(uid.clone()).or_default();
+            targets.walk(holdings, if walks_all { None } else { known.holdings.get(&uid) });
+            let cgroups = hierarchy.pod_in_any_class(&uid);
+            holdings.processes = cgroups.iter().filter_map(|cgroup| cgroups::processes(cgroup)).sum();
             if let Some(pod) = snapshot.pods.get_mut(&uid) {
-                targets.walk(pod, known.pods.get(&uid).filter(|_| !walks_all));
+                pod.volumes.clone_from(&holdings.volumes);
+                for container in &mut pod.containers {
+                    container.log_bytes = machine::disk_usage(&targets.logs.join(&container.name)).bytes;
+                }
             }
         }
         snapshot.machine = MachineUsage::read();
+        snapshot.pods_memory_available_bytes = cgroups::memory_available_bytes(&hierarchy.root());
         snapshot.node_fs = FileSystem::of(&root);
         snapshot.image_fs = FileSystem::of(if images.exists() { &images } else { &root });
         snapshot
@@ -174,6 +217,21 @@ async fn measure(
         walked.await.map_err(|error| CriError { code: tonic::Code::Internal, message: error.to_string() })?;
     rates(&before, &mut snapshot);
     Ok(snapshot)
+}
+
+/// Adds the writable layer of a container, which may have exited, to its pod's holdings.
+fn add_layer(snapshot: &mut Snapshot, stats: &cri::ContainerStats) {
+    let Some(uid) = stats.attributes.as_ref().and_then(|attributes| attributes.labels.get(POD_UID)) else {
+        return;
+    };
+    let holdings = snapshot.holdings.entry(uid.clone()).or_default();
+    let Some(layer) = &stats.writable_layer else { return };
+    let number = |value: &Option<cri::UInt64Value>| value.as_ref().map_or(0, |value| value.value);
+    holdings.disk += DiskUsage { bytes: number(&layer.used_bytes), inodes: number(&layer.inodes_used) };
+    // The runtime measures layers on its own schedule. An exited container may have none.
+    if stats.cpu.is_some() {
+        snapshot.disks_at = snapshot.disks_at.min(time(layer.timestamp));
+    }
 }
 
 /// Returns the current memory usage of a pod's containers, by container ID.
@@ -271,15 +329,16 @@ fn disk_targets(node: &NodeContext, pod: &Pod) -> (String, DiskTargets) {
 
 impl DiskTargets {
     /// Measures disk usage. Volumes without a limit reuse their value from `known`, if present.
-    fn walk(&self, pod: &mut PodUsage, known: Option<&PodUsage>) {
-        for container in &mut pod.containers {
-            container.log_bytes = machine::disk_usage(&self.logs.join(&container.name));
+    fn walk(&self, holdings: &mut Holdings, known: Option<&Holdings>) {
+        holdings.disk += machine::disk_usage(&self.logs);
+        for (name, path, is_limited) in &self.volumes {
+            let used = match known.and_then(|known| known.volumes.get(name)) {
+                Some(known) if !is_limited => *known,
+                _ => machine::disk_usage(path),
+            };
+            holdings.disk += used;
+            holdings.volumes.insert(name.clone(), used);
         }
-        let used = |(name, path, is_limited): &(String, PathBuf, bool)| {
-            let known = known.and_then(|known| known.volumes.get(name)).filter(|_| !is_limited);
-            (name.clone(), known.copied().unwrap_or_else(|| machine::disk_usage(path)))
-        };
-        pod.volumes = self.volumes.iter().map(used).collect();
     }
 }
 
@@ -295,8 +354,8 @@ mod tests {
             logs: dir.path().join("logs"),
             volumes: vec![volume("limited", true), volume("free", false)],
         };
-        let measure = |known: Option<&PodUsage>| {
-            let mut pod = PodUsage::default();
+        let measure = |known: Option<&Holdings>| {
+            let mut pod = Holdings::default();
             targets.walk(&mut pod, known);
             pod
         };
@@ -305,7 +364,7 @@ mod tests {
             std::fs::create_dir(path)?;
             std::fs::write(path.join("file"), [1u8; 10_000])?;
         }
-        let used = |pod: &PodUsage| ["limited", "free"].map(|name| pod.volumes[name] >= 10_000);
+        let used = |pod: &Holdings| ["limited", "free"].map(|name| pod.volumes[name].bytes >= 10_000);
         assert_eq!(used(&empty), [false, false]);
         assert_eq!(used(&measure(Some(&empty))), [true, false]);
         assert_eq!(used(&measure(None)), [true, true]);

@@ -11,5 +11,6 @@ mod host_path;
 pub(crate) mod image;
 pub(crate) mod local_path;
 pub(crate) mod manager;
+pub(crate) mod nested;
 pub(crate) mod sub_path;
 mod token;

@@ -28,6 +28,14 @@ pub fn raise_open_file_limit() {
     }
 }
 
+/// Makes the kernel kill pods before this process, with the score of upstream's kubelet. Child processes inherit it.
+pub fn protect_from_oom_killer() {
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-999") {
+        // It takes CAP_SYS_RESOURCE, which even root may lack in a container.
+        tracing::debug!(%error, "failed to lower the OOM score");
+    }
+}
+
 /// Returns the hostname in lower case, which is the default name of a master or a node.
 pub fn hostname() -> anyhow::Result<String> {
     Ok(crate::files::read_to_string("/proc/sys/kernel/hostname".as_ref())?.trim().to_lowercase())

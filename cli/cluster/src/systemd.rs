@@ -5,9 +5,11 @@ use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
 
 /// The environment variable that names systemd's socket.
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports that this process is serving. Does nothing outside systemd.
 pub fn notify_ready() {
@@ -21,6 +23,16 @@ pub fn notify_ready() {
 pub fn is_stdout_journal() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
     std::fs::metadata("/proc/self/fd/1").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
+}
+
+/// Returns whether systemd is shutting the host down. Returns false on a host without systemd.
+pub async fn is_host_stopping() -> bool {
+    let state =
+        tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
+    match tokio::time::timeout(SYSTEMCTL_TIMEOUT, state).await {
+        Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
+        _ => false,
+    }
 }
 
 fn send(socket: &OsStr, message: &str) -> io::Result<usize> {

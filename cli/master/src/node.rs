@@ -13,9 +13,11 @@ use cluster::bootstrap::worker_join;
 use cluster::flags::node::NodeArgs;
 use cluster::pki::x509::{CA_LIFETIME, CertificateAuthority};
 use cluster::process::current_executable;
-use component_base::process::{Child, KILL_TIMEOUT, Launch, Program, supervise};
+use cluster::systemd;
+use component_base::process::{Child, KILL_TIMEOUT, Launch, Pid, Program, supervise};
 use component_base::{Backoff, Impact, Job, Task, Tasks};
 use http::Method;
+use nix::sys::signal::{Signal, kill};
 use serde_json::json;
 use store::StoreHandle;
 use time::OffsetDateTime;
@@ -25,11 +27,14 @@ use crate::loopback::Loopback;
 
 /// The key of the label and the default taint, as in kubeadm.
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
+/// The time that the worker gets to exit while its pods keep running.
 const GRACE: Duration = Duration::from_secs(20);
+/// The same when the host shuts down. The worker's own grace period and the unit's `TimeoutStopSec` end it earlier.
+const HOST_SHUTDOWN_GRACE: Duration = Duration::from_secs(3600);
 const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 const WORKER: Job =
     Job::new("worker", Impact::Degraded, "see the lines before `worker process stopped` in the master's log")
-        .with_grace(GRACE.saturating_add(KILL_TIMEOUT));
+        .with_grace(HOST_SHUTDOWN_GRACE.saturating_add(KILL_TIMEOUT));
 /// The Node exists only once the worker has started containerd and registered.
 const LABEL: Job = Job::new("node-label", Impact::Warning, "check that the master's node has registered")
     .tolerating(Duration::from_secs(120));
@@ -66,19 +71,39 @@ pub(crate) fn start(
     ];
     args.extend(node.node_taint.is_empty().then(|| format!("--node-taint={ROLE}:NoSchedule")));
     args.extend(node.to_args().into_iter().chain(flags.iter().cloned()));
-    let worker = Worker { args, pid_file: dir.join("pid") };
+    let worker = Worker { args, pid_file: dir.join("pid"), pid: None };
     tasks.spawn(WORKER, move |task| {
         let mut worker = worker.clone();
-        async move { supervise(&mut worker, RESTART, GRACE, &task).await }
+        async move {
+            tokio::select! {
+                () = supervise(&mut worker, RESTART, HOST_SHUTDOWN_GRACE, &task) => return,
+                () = stop_is_overdue(&task) => {}
+            }
+            if let Some(pid) = worker.pid {
+                // It is not reaped yet, or `supervise` would have returned.
+                let _ = kill(pid, Signal::SIGKILL);
+            }
+        }
     });
     tasks.spawn(LABEL, move |task| label(api.clone(), name.clone(), task));
     Ok(())
+}
+
+/// Returns [`GRACE`] after `task` was asked to stop, unless the worker is terminating its pods.
+async fn stop_is_overdue(task: &Task) {
+    task.stopping().await;
+    let deadline = tokio::time::Instant::now() + GRACE;
+    if systemd::is_host_stopping().await {
+        std::future::pending::<()>().await;
+    }
+    tokio::time::sleep_until(deadline).await;
 }
 
 #[derive(Clone)]
 struct Worker {
     args: Vec<String>,
     pid_file: PathBuf,
+    pid: Option<Pid>,
 }
 
 #[async_trait]
@@ -86,7 +111,11 @@ impl Program for Worker {
     async fn start(&mut self) -> io::Result<Child> {
         let mut command = Command::new(current_executable());
         command.args(&self.args).stdin(Stdio::null());
-        Child::spawn(Launch { command, log: None, pid_file: Some(self.pid_file.clone()) }).await
+        self.pid = None;
+        let child =
+            Child::spawn(Launch { command, log: None, pid_file: Some(self.pid_file.clone()) }).await?;
+        self.pid = Some(child.pid());
+        Ok(child)
     }
 
     fn failed(&mut self, reason: &str, restart_in: Duration) {

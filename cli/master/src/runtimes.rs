@@ -45,8 +45,10 @@ impl Runtimes {
     }
 }
 
-/// Disables transparent huge pages and raises the priority of this process. Call it before starting any thread.
+/// Disables transparent huge pages, raises the priority of this process and lowers its OOM score. Call it before
+/// starting any thread.
 pub(crate) fn tune_process() {
+    cluster::process::protect_from_oom_killer();
     // With transparent huge pages, RSS would grow in 2 MiB steps. The controller process inherits this.
     if let Err(error) = set_thp_disable(true) {
         tracing::debug!(%error, "failed to disable transparent huge pages");

@@ -4,12 +4,13 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use cluster::flags::components::SwitchArgs;
 use cluster::flags::duration::duration;
 use cluster::flags::node::NodeArgs;
 use http::Uri;
+use kubelet::CgroupDriver;
 
 use crate::shutdown::ShutdownArgs;
 
@@ -45,11 +46,11 @@ pub struct WorkerArgs {
     /// MTU of pods [default: that of the node's link, less 50 while the overlay is in use].
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65485))]
     pub(crate) pod_mtu: Option<u32>,
-    /// Directory of CNI configurations [default: a private one; /etc/cni/net.d with --disable cni or
-    /// --container-runtime-endpoint].
+    /// Directory of CNI configurations [default: /etc/cni/net.d; a private one if another worker or network uses
+    /// that].
     #[arg(long, value_name = "DIR")]
     pub(crate) cni_conf_dir: Option<PathBuf>,
-    /// Directory of CNI plugins [default: /usr/lib/cni; /opt/cni/bin with --disable cni].
+    /// Directory of CNI plugins [default: /opt/cni/bin, with links to /usr/lib/cni for the built-in network].
     #[arg(long, value_name = "DIR")]
     pub(crate) cni_bin_dir: Option<PathBuf>,
     /// Network namespace to run in.
@@ -60,6 +61,16 @@ pub struct WorkerArgs {
     #[arg(long, alias = "containerd", value_name = "SOCKET", value_parser = socket)]
     #[arg(conflicts_with_all = ["plain_http_registry", "private_registry", "cni_bin_dir"])]
     pub(crate) container_runtime_endpoint: Option<PathBuf>,
+    /// Directory of *.toml files that are merged into the configuration of the private containerd, in lexical order
+    /// [default: /etc/xebec/containerd.conf.d].
+    #[arg(long, value_name = "DIR", conflicts_with = "container_runtime_endpoint")]
+    pub(crate) containerd_config_dir: Option<PathBuf>,
+    /// Driver for the cgroups of pods: cgroupfs or systemd [default: cgroupfs, or that of an existing runtime].
+    #[arg(long, value_name = "DRIVER", value_parser = cgroup_driver, conflicts_with = "container_runtime_endpoint")]
+    pub(crate) cgroup_driver: Option<CgroupDriver>,
+    /// Under cgroup v2, let an OOM kill end one process instead of its whole container.
+    #[arg(long)]
+    pub(crate) single_process_oom_kill: bool,
     /// File with the mirrors, credentials and CAs of image registries, in the format of k3s [default:
     /// /etc/xebec/registries.yaml, if it exists].
     #[arg(long, value_name = "FILE")]
@@ -91,9 +102,10 @@ pub struct WorkerArgs {
     /// Maximum termination grace period in seconds for pods evicted by a soft threshold.
     #[arg(long, default_value_t = 0)]
     pub(crate) eviction_max_pod_grace_period: u64,
-    /// Resources reserved for the worker process (e.g. cpu=100m,memory=200Mi,ephemeral-storage=1Gi).
-    #[arg(long, default_value = "")]
-    pub(crate) kube_reserved: String,
+    /// Resources reserved for the worker, containerd and a master on this node (e.g.
+    /// cpu=100m,memory=200Mi,ephemeral-storage=1Gi) [default: depends on the node's memory].
+    #[arg(long)]
+    pub(crate) kube_reserved: Option<String>,
     /// Resources reserved for the operating system and other daemons.
     #[arg(long, default_value = "")]
     pub(crate) system_reserved: String,
@@ -125,6 +137,14 @@ pub struct WorkerArgs {
     /// Cluster ID, used in paths outside the worker's directory.
     #[arg(long, hide = true, default_value = "default")]
     pub(crate) cluster_id: String,
+}
+
+fn cgroup_driver(text: &str) -> Result<CgroupDriver> {
+    match text {
+        "cgroupfs" => Ok(CgroupDriver::Cgroupfs),
+        "systemd" => Ok(CgroupDriver::Systemd),
+        _ => bail!("expected cgroupfs or systemd"),
+    }
 }
 
 fn socket(text: &str) -> Result<PathBuf> {

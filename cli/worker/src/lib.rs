@@ -9,6 +9,7 @@ mod flags;
 mod master_discovery;
 mod node_ip;
 mod policy_gate;
+mod reserved;
 mod server;
 mod shutdown;
 

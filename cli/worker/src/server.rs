@@ -34,11 +34,13 @@ use crate::flags::WorkerArgs;
 use crate::master_discovery::{discover_masters, remember_leaders, servers};
 use crate::node_ip::detect_node_ip;
 use crate::policy_gate::PolicyGate;
+use crate::reserved::{Role, default_reservation};
 use crate::shutdown;
 
 /// The time to wait for a master at startup before running static pods without one.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
 const DEFAULT_REGISTRIES: &str = "/etc/xebec/registries.yaml";
+const DEFAULT_CONTAINERD_CONFIG_DIR: &str = "/etc/xebec/containerd.conf.d";
 /// The time that file system calls in progress get at exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,6 +49,35 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const DNS_LISTEN: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
 
 impl WorkerArgs {
+    /// Returns whether this is one of the workers of `xebec up`, which share their host.
+    fn is_local(&self) -> bool {
+        self.cluster_id != "default"
+    }
+
+    fn kube_reserved(&self) -> String {
+        let role = if self.colocated { Role::MasterAndWorker } else { Role::Worker };
+        match &self.kube_reserved {
+            Some(reserved) => reserved.clone(),
+            None if self.is_local() => String::new(),
+            None => default_reservation(component_base::host::Host::detect().memory_bytes, role),
+        }
+    }
+
+    fn containerd_config_dir(&self) -> Result<Option<PathBuf>> {
+        match &self.containerd_config_dir {
+            Some(dir) => {
+                ensure!(
+                    dir.is_dir() || self.teardown,
+                    "--containerd-config-dir {} is not a directory",
+                    dir.display()
+                );
+                Ok(Some(dir.clone()))
+            }
+            None if self.is_local() => Ok(None),
+            None => Ok(Some(DEFAULT_CONTAINERD_CONFIG_DIR.into())),
+        }
+    }
+
     fn registries(&self) -> Result<Registries> {
         let default = Some(Path::new(DEFAULT_REGISTRIES)).filter(|path| path.exists());
         let Some(path) = self.private_registry.as_deref().or(default).filter(|_| !self.teardown) else {
@@ -79,6 +110,7 @@ pub fn run(args: &WorkerArgs) -> Result<()> {
     if args.colocated {
         detach_from_master()?;
     }
+    process::protect_from_oom_killer();
     // With a restrictive inherited umask, non-root containers could not read files that this process and
     // containerd create for them, such as /etc/hosts and ConfigMap volumes.
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
@@ -231,6 +263,8 @@ fn kubelet_config(
             managed.plain_http_registries.clone_from(&args.plain_http_registry);
             managed.registries = args.registries()?;
             managed.cni_bin_dir = cni_dir(&args.cni_bin_dir, "/opt/cni/bin")?.unwrap_or(managed.cni_bin_dir);
+            managed.links_cni_plugins = args.cni_bin_dir.is_none();
+            managed.drop_in_dir = args.containerd_config_dir()?;
             Containerd::Managed(managed)
         }
     };
@@ -241,7 +275,11 @@ fn kubelet_config(
     config.cluster_dns = cluster_dns(response)?;
     config.cluster_domain.clone_from(&response.cluster_domain);
     config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
+    config.cgroup_driver = args.cgroup_driver.unwrap_or(config.cgroup_driver);
+    config.single_process_oom_kill = args.single_process_oom_kill;
+    config.prefers_host_layout = !args.is_local();
     config.pod_logs_dir = logs;
+    config.container_logs_dir = Some("/var/log/containers".into());
     (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());
     if !components.has(Component::Cni) {
         config.pod_network = PodNetwork::External;
@@ -262,7 +300,7 @@ fn kubelet_config(
     config.eviction_soft.clone_from(&args.eviction_soft);
     config.eviction_soft_grace_period.clone_from(&args.eviction_soft_grace_period);
     config.eviction_pod_grace_max = Duration::from_secs(args.eviction_max_pod_grace_period);
-    config.kube_reserved.clone_from(&args.kube_reserved);
+    config.kube_reserved = args.kube_reserved();
     config.system_reserved.clone_from(&args.system_reserved);
     config.image_gc_high_percent = args.image_gc_high_threshold;
     config.image_gc_low_percent = args.image_gc_low_threshold;

@@ -6,18 +6,18 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Args;
 use cluster::flags::duration::duration;
+use cluster::systemd::is_host_stopping;
 use kubelet::ShutdownConfig;
-use tokio::process::Command;
 use tokio::signal::unix::Signal;
 
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time beyond the grace period after which the worker exits even if the kubelet has not finished.
 const EXIT_SLACK: Duration = Duration::from_secs(10);
 
 /// The flags of graceful node shutdown, named after the kubelet's settings.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ShutdownArgs {
-    /// Time for terminating pods when systemd shuts the host down [default: pods are not terminated].
+    /// Time for terminating pods when systemd shuts the host down [default: containers get up to 10s to exit, and
+    /// start again after the boot].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     shutdown_grace_period: Option<Duration>,
     /// The last part of --shutdown-grace-period, which is reserved for pods with a system-critical priority.
@@ -40,13 +40,8 @@ impl ShutdownArgs {
 /// Returns when the worker must exit after SIGTERM. If the host is shutting down, the kubelet exits first.
 pub(crate) async fn terminated(mut terminate: Signal, config: ShutdownConfig) {
     terminate.recv().await;
-    if !config.grace_period.is_zero() && is_host_stopping().await {
+    if is_host_stopping().await {
         config.requested.cancel();
         tokio::time::sleep(config.grace_period.saturating_add(EXIT_SLACK)).await;
     }
-}
-
-async fn is_host_stopping() -> bool {
-    let state = Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    matches!(tokio::time::timeout(SYSTEMCTL_TIMEOUT, state).await, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }

@@ -145,13 +145,16 @@ pub fn pause(pid: u32) -> Result<()> {
 }
 
 /// Simulates a power loss on a killed worker: kills its remaining processes, unmounts its mounts and deletes
-/// `run_dir`. Data on disk is kept.
-pub fn simulate_power_loss(dir: &Path, run_dir: &Path, cgroup: &str) -> Result<()> {
+/// `run_dir`. All files in `dir` are kept; a [`DiskImage`](crate::disk_image::DiskImage) loses the unsynced ones.
+pub fn simulate_power_loss(dir: &Path, run_dir: &Path) -> Result<()> {
     let dirs = [dir, run_dir];
     let names = dirs.map(|dir| dir.display().to_string());
     eventually("all processes and mounts are gone", PAUSE_WAIT, || {
-        let running = host_state::processes(&[], &names, cgroup);
-        let mounts = host_state::mounts_below(&dirs);
+        let pods = std::fs::read_dir(dir.join("pods"))?.flatten();
+        let cgroups: Vec<String> = pods.map(|pod| format!("/pod{}", pod.file_name().display())).collect();
+        let running = host_state::processes(&[], &names, &cgroups);
+        let mut mounts = host_state::mounts_below(&dirs);
+        mounts.remove(&names[0]);
         if running.is_empty() && mounts.is_empty() {
             return Ok(());
         }

@@ -76,7 +76,7 @@ pub fn snapshot() -> HostState {
     command("nftables", "nft", &["list", "ruleset"]);
     command("iptables", "iptables-save", &[]);
     let dirs = [std::env::temp_dir().join("xebec-").display().to_string(), "/run/xebec/".to_owned()];
-    let ours = processes(&PROGRAMS, &dirs, "/xebec-");
+    let ours = processes(&PROGRAMS, &dirs, &["/xebec-".to_owned()]);
     parts.insert("processes", ours.iter().map(|(pid, name)| format!("{pid} {name}")).collect());
     parts.insert("process network namespaces", networks());
     parts.insert("mounts", mounts());
@@ -90,6 +90,9 @@ pub fn snapshot() -> HostState {
     parts.insert("/var/lib/cni/results", entries("/var/lib/cni/results"));
     parts.insert("/var/lib/xebec", entries("/var/lib/xebec"));
     parts.insert("/var/log/pods", entries("/var/log/pods"));
+    for dir in ["/var/log/containers", "/etc/cni/net.d", "/opt/cni/bin"] {
+        parts.insert(dir, entries(dir));
+    }
     parts.insert("sysctls", SYSCTLS.into_iter().flat_map(sysctls).collect());
     HostState { parts }
 }
@@ -138,8 +141,8 @@ fn pids() -> impl Iterator<Item = String> {
 }
 
 /// Returns the PIDs and names of processes that match one of `names`, have one of `dirs` on their command
-/// line, or are in `cgroup`.
-pub(crate) fn processes(names: &[&str], dirs: &[String], cgroup: &str) -> BTreeMap<String, String> {
+/// line, or are in one of `cgroups`.
+pub(crate) fn processes(names: &[&str], dirs: &[String], cgroups: &[String]) -> BTreeMap<String, String> {
     pids()
         .filter_map(|pid| {
             let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
@@ -150,7 +153,7 @@ pub(crate) fn processes(names: &[&str], dirs: &[String], cgroup: &str) -> BTreeM
             let ended = text("stat").contains(") Z ");
             let ours = names.iter().any(|known| name.starts_with(known))
                 || dirs.iter().any(|dir| command.contains(dir.as_str()))
-                || text("cgroup").contains(cgroup);
+                || cgroups.iter().any(|cgroup| text("cgroup").contains(cgroup.as_str()));
             (ours && !ended).then(|| (pid, name.to_owned()))
         })
         .collect()

@@ -1,12 +1,13 @@
 //! Cleans up resources that a killed containerd leaks and that its successor does not reclaim: shims,
-//! container records, network namespaces, task bundles, sockets and leases.
+//! container records, network namespaces, pod addresses, task bundles, sockets and leases.
 //!
 //! The modification time of `pid_file` marks the start of the current containerd. `state` is containerd's
 //! state directory, which does not survive a reboot.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
@@ -111,7 +112,7 @@ pub(super) async fn remove_orphaned_containers(cri: &Cri, pid_file: &Path) -> Re
     Ok(())
 }
 
-fn ignore_not_found<T>(removed: Result<T, tonic::Status>) -> Result<(), tonic::Status> {
+pub(super) fn ignore_not_found<T>(removed: Result<T, tonic::Status>) -> Result<(), tonic::Status> {
     match removed {
         Err(status) if status.code() != tonic::Code::NotFound => Err(status),
         _ => Ok(()),
@@ -120,7 +121,11 @@ fn ignore_not_found<T>(removed: Result<T, tonic::Status>) -> Result<(), tonic::S
 
 /// Removes network namespaces that a previous containerd created and that no sandbox references. containerd
 /// records a sandbox's namespace only after creating it, so a kill in between leaks it.
-pub(super) async fn remove_orphaned_netns(cri: &Cri, state: &Path, pid_file: &Path) -> Result<(), CriError> {
+pub(super) async fn remove_orphaned_netns(
+    cri: &Cri,
+    dirs: &[PathBuf],
+    pid_file: &Path,
+) -> Result<(), CriError> {
     let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
     let filters = vec!["labels.\"io.cri-containerd.kind\"==sandbox".to_owned()];
     let listed =
@@ -128,9 +133,11 @@ pub(super) async fn remove_orphaned_netns(cri: &Cri, state: &Path, pid_file: &Pa
     let specs = listed.into_iter().filter_map(|sandbox| sandbox.spec);
     let specs: Vec<String> = specs.map(|spec| String::from_utf8_lossy(&spec.value).into_owned()).collect();
     // List sandboxes first, so that the namespace of one deleted in between is not mistaken for an orphan.
-    let dir = state.join("io.containerd.grpc.v1.cri/netns");
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+    for entry in dirs.iter().flat_map(fs::read_dir).flatten().flatten() {
         let (path, name) = (entry.path(), entry.file_name());
+        if !name.as_encoded_bytes().starts_with(b"cni-") {
+            continue;
+        }
         // Namespace names are random, so a substring match is unambiguous.
         let is_known = specs.iter().any(|spec| spec.contains(&*name.to_string_lossy()));
         if is_known || !is_older(&path, pid_file) || has_processes(&path) {
@@ -140,6 +147,30 @@ pub(super) async fn remove_orphaned_netns(cri: &Cri, state: &Path, pid_file: &Pa
         // The unmount fails if containerd was killed after creating only the mount point.
         let _ = umount2(&path, MntFlags::MNT_DETACH);
         let _ = fs::remove_file(&path);
+    }
+    Ok(())
+}
+
+/// Releases the addresses that `host-local` has reserved in `data_dir` for no known sandbox. It does not sync its files,
+/// so a power failure can erase the owner, and the node would run out of addresses.
+pub(super) async fn release_orphaned_addresses(
+    cri: &Cri,
+    data_dir: &Path,
+    pid_file: &Path,
+) -> Result<(), CriError> {
+    let known: BTreeSet<String> = cri.sandboxes(&[]).await?.into_iter().map(|sandbox| sandbox.id).collect();
+    let networks = fs::read_dir(data_dir).into_iter().flatten().flatten();
+    for entry in networks.flat_map(|network| fs::read_dir(network.path())).flatten().flatten() {
+        let path = entry.path();
+        if entry.file_name().to_string_lossy().parse::<IpAddr>().is_err() || !is_older(&path, pid_file) {
+            continue;
+        }
+        // The first line is the ID of the sandbox.
+        let Ok(owner) = fs::read_to_string(&path) else { continue };
+        if !known.contains(owner.lines().next().unwrap_or_default().trim()) {
+            tracing::info!(?path, "releasing orphaned pod address");
+            let _ = fs::remove_file(path);
+        }
     }
     Ok(())
 }

@@ -12,9 +12,11 @@ use nix::unistd::Pid;
 use tokio::time::Instant;
 
 use crate::config::{KubeletConfig, ManagedContainerd};
+use crate::containerd::layers::Layers;
 use crate::containerd::{orphans, settings, shared_dirs};
 use crate::cri::Cri;
-use crate::error::{KubeletError, io_error};
+use crate::error::KubeletError;
+use crate::host_layout;
 
 /// Maximum time from spawning the process to the first response of its CRI plugin.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,9 +40,6 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Size above which the log is truncated the next time containerd starts.
 const LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
-
-/// Appended to `PATH` so that containerd finds runc, the shims and the mount helpers on Debian.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 pub(crate) async fn check_version(cri: &Cri) -> Result<(), KubeletError> {
     match cri.version().await {
@@ -72,30 +71,56 @@ pub(super) struct Process {
     config_path: PathBuf,
     log_path: PathBuf,
     pid_path: PathBuf,
+    cni_data_dir: PathBuf,
+    layers: Layers,
 }
 
 impl Process {
-    /// Writes the configuration, and adopts or starts the process.
-    pub(super) async fn adopt_or_start(
-        config: &KubeletConfig,
-        managed: &ManagedContainerd,
-    ) -> Result<(Process, Child), KubeletError> {
-        let config_path = settings::write(config, managed).map_err(io_error(format!(
-            "write the containerd configuration under {:?}",
-            config.containerd_root()
-        )))?;
-        let log_path = config.containerd_root().join("containerd.log");
-        let pid_path = managed.state_dir.join("containerd.pid");
+    pub(super) fn new(config: &KubeletConfig, managed: &ManagedContainerd) -> Process {
+        Process {
+            managed: managed.clone(),
+            config_path: settings::config_path(config),
+            log_path: config.containerd_root().join("containerd.log"),
+            pid_path: managed.state_dir.join("containerd.pid"),
+            cni_data_dir: config.cni_data_dir(),
+            layers: Layers::new(config, managed),
+        }
+    }
+
+    /// Adopts or starts the process. Its configuration must have been written.
+    pub(super) async fn adopt_or_start(&self) -> Result<Child, KubeletError> {
         shared_dirs::record_missing_dirs();
-        let process = Process { managed: managed.clone(), config_path, log_path, pid_path };
-        let child = process.start().await.map_err(|error| match error.kind() {
+        self.start().await.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => KubeletError::Containerd(format!(
                 "executable {:?} not found: install containerd 1.6 or later, or specify the socket of a running instance",
-                managed.binary
+                self.managed.binary
             )),
             _ => KubeletError::Containerd(error.to_string()),
-        })?;
-        Ok((process, child))
+        })
+    }
+
+    /// Stops the process that a killed kubelet has left, if there is one.
+    pub(super) async fn stop_adopted(&self) {
+        if self.find_running().is_some()
+            && let Ok(mut child) = self.start().await
+        {
+            tracing::info!("restarting containerd, because its configuration has changed");
+            child.terminate(STOP_TIMEOUT).await;
+        }
+    }
+
+    /// Prepares a containerd that has just become ready for pods. Pods run even if this fails, as on a full disk.
+    pub(super) async fn recover(&self, cri: &Cri) {
+        self.publish_socket();
+        if let Err(error) = self.layers.discard_unsynced(cri).await {
+            tracing::warn!(%error, "failed to check the image layers");
+        }
+    }
+
+    fn publish_socket(&self) {
+        if self.managed.has_host_layout {
+            host_layout::publish_socket(&self.managed.socket());
+        }
     }
 
     /// Returns the PID of a containerd that a previous kubelet started with the same configuration file.
@@ -114,12 +139,12 @@ impl Process {
         if fs::metadata(&self.log_path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
             fs::write(&self.log_path, "")?;
         }
-        let path = match std::env::var("PATH") {
-            Ok(path) => format!("{path}:{PATH}"),
-            Err(_) => PATH.to_owned(),
-        };
         let mut command = Command::new(&self.managed.binary);
-        command.arg("--config").arg(&self.config_path).env("PATH", path).stdin(Stdio::null());
+        command
+            .arg("--config")
+            .arg(&self.config_path)
+            .env("PATH", settings::search_path())
+            .stdin(Stdio::null());
         let mut child =
             Child::spawn(Launch { command, log: Some(self.log_path.clone()), pid_file: None }).await?;
         // The file outlives the process, because its modification time tells what an earlier instance leaked.
@@ -186,8 +211,16 @@ impl Process {
         if let Err(error) = orphans::remove_orphaned_containers(cri, &self.pid_path).await {
             tracing::warn!(%error, "failed to remove orphaned containers");
         }
-        if let Err(error) = orphans::remove_orphaned_netns(cri, &state, &self.pid_path).await {
+        let mut netns_dirs = vec![state.join("io.containerd.grpc.v1.cri/netns")];
+        if self.managed.has_host_layout {
+            netns_dirs.push(network::namespace::DEFAULT_DIR.into());
+        }
+        if let Err(error) = orphans::remove_orphaned_netns(cri, &netns_dirs, &self.pid_path).await {
             tracing::warn!(%error, "failed to remove orphaned network namespaces");
+        }
+        if let Err(error) = orphans::release_orphaned_addresses(cri, &self.cni_data_dir, &self.pid_path).await
+        {
+            tracing::warn!(%error, "failed to release orphaned pod addresses");
         }
         if let Err(error) = orphans::delete_stale_leases(cri, &self.pid_path).await {
             tracing::warn!(%error, "failed to delete stale containerd leases");
@@ -213,11 +246,24 @@ impl Program for Supervised {
 
     /// Cleans up after the first start too: the previous kubelet's containerd may have been killed.
     async fn monitor(&mut self, pid: Pid) -> Restart {
+        if self.process.managed.has_host_layout {
+            // A restarted containerd has a new socket. If it never responds, the node reports that.
+            let deadline = Instant::now() + START_TIMEOUT;
+            while self.cri.version().await.is_err() && Instant::now() < deadline {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            self.process.publish_socket();
+        }
         let mut early_cleanups = EARLY_CLEANUPS;
         loop {
             tokio::time::sleep(if early_cleanups > 0 { CLEANUP_DELAY } else { CLEANUP_INTERVAL }).await;
             // By now this instance has recovered all live tasks, so the rest has leaked.
             self.process.clean_up(&self.cri, pid).await;
+            if early_cleanups == 0
+                && let Err(error) = self.process.layers.sync(&self.cri).await
+            {
+                tracing::warn!(%error, "failed to sync the image layers");
+            }
             early_cleanups = early_cleanups.saturating_sub(1);
         }
     }

@@ -6,9 +6,9 @@ use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::Path;
 
-/// Fixed paths that containerd, its shims and the CNI library create, plus the default pod log directory. The
+/// Fixed paths that containerd, its shims and the CNI library create, plus the default log directories. The
 /// last worker on a host removes those that did not exist before the first one started.
-const SHARED_DIRS: [&str; 7] = [
+const SHARED_DIRS: [&str; 9] = [
     "/run/containerd/s",
     "/run/containerd/fifo",
     "/run/containerd",
@@ -16,6 +16,8 @@ const SHARED_DIRS: [&str; 7] = [
     "/var/lib/cni/cache",
     "/var/lib/cni",
     "/var/log/pods",
+    "/var/log/containers",
+    "/run/netns",
 ];
 
 /// File that lists the shared directories that did not exist before. All workers on a host append to it.

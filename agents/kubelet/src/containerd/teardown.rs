@@ -3,21 +3,20 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::Path;
-use std::time::Duration;
 use std::{fs, io};
 
 use futures::StreamExt;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 
-use crate::cgroups;
+use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork};
-use crate::containerd::orphans;
 use crate::containerd::process::{Process, STOP_TIMEOUT};
 use crate::containerd::shared_dirs::remove_recorded_dirs;
+use crate::containerd::{orphans, settings};
 use crate::cri::{Cri, CriError};
 use crate::error::{KubeletError, io_error};
 use crate::mounts::{undo_make_shared, unmount_below};
+use crate::{cgroups, host_layout, log_links};
 
 /// Stops all sandboxes and containerd, then removes mounts, cgroups and runtime state. Idempotent.
 pub(crate) async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError> {
@@ -26,7 +25,6 @@ pub(crate) async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError>
         unmount(&[&config.root_dir, &managed.state_dir]);
         remove_state(managed)?;
         remove_logs(config);
-        remove_recorded_dirs();
     } else if let Containerd::Endpoint(socket) = &config.containerd {
         // The runtime is not ours to stop, but all of its sandboxes are, as for upstream's kubelet.
         if let Err(error) = async { remove_sandboxes(&Cri::connect(socket).await?).await }.await {
@@ -38,19 +36,30 @@ pub(crate) async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError>
     if let Err(error) = undo_make_shared(&config.root_dir) {
         tracing::warn!(%error, "failed to unmount worker directory");
     }
-    remove_cgroups(&config.cgroup_root);
+    host_layout::release(config).await;
+    remove_recorded_dirs();
     if let PodNetwork::Bridge { bridge, .. } = &config.pod_network {
         remove_links(bridge).await;
     }
     Ok(())
 }
 
+/// Kills what is left of the pods, after the kubelet and its containerd have stopped.
+pub(crate) async fn kill_pods(config: &KubeletConfig) {
+    if let Containerd::Managed(managed) = &config.containerd {
+        kill_shims(&managed.socket());
+    }
+    cgroups::kill_pods(&Hierarchy::of(config), config).await;
+}
+
 async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) -> Result<(), KubeletError> {
     // If containerd was never configured, there is nothing to stop.
-    if !super::settings::config_path(config).exists() {
+    if !settings::config_path(config).exists() {
         return Ok(());
     }
-    let (process, mut child) = Process::adopt_or_start(config, managed).await?;
+    settings::reuse(config, managed)?;
+    let process = Process::new(config, managed);
+    let mut child = process.adopt_or_start().await?;
     match process.wait_until_ready(&child).await {
         Ok(cri) => {
             if let Err(error) = remove_sandboxes(&cri).await {
@@ -83,17 +92,16 @@ fn kill_shims(socket: &Path) {
     }
 }
 
-/// Simulates a power failure: processes, mounts, cgroups and runtime state are lost, and files on disk
-/// remain.
+/// Simulates a power failure: processes, mounts, cgroups and runtime state are lost. All files on disk remain, so the
+/// caller must damage those that were not synced.
 #[cfg(test)]
 pub(crate) async fn simulate_power_failure(config: &KubeletConfig) -> Result<(), KubeletError> {
     if let Containerd::Managed(managed) = &config.containerd {
         let pid = fs::read_to_string(managed.state_dir.join("containerd.pid")).unwrap_or_default();
         if let Ok(pid) = pid.trim().parse() {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            let _ = kill(nix::unistd::Pid::from_raw(pid), Signal::SIGKILL);
         }
-        kill_shims(&managed.socket());
-        remove_cgroups(&config.cgroup_root);
+        kill_pods(config).await;
         unmount(&[&config.root_dir, &managed.state_dir]);
         remove_state(managed)?;
     }
@@ -126,6 +134,7 @@ fn remove_logs(config: &KubeletConfig) {
             tracing::warn!(%error, path = ?entry.path(), "failed to remove pod logs");
         }
     }
+    log_links::remove_dangling(config, &config.pod_logs_dir);
 }
 
 fn remove_state(managed: &ManagedContainerd) -> Result<(), KubeletError> {
@@ -135,37 +144,6 @@ fn remove_state(managed: &ManagedContainerd) -> Result<(), KubeletError> {
         }
         _ => Ok(()),
     }
-}
-
-/// Removes the cgroups below `root`, killing any processes in them.
-fn remove_cgroups(root: &str) {
-    if root.trim_matches('/').is_empty() {
-        return;
-    }
-    for dir in cgroups::dirs(root) {
-        // A killed process can take seconds to exit, for example during slow disk I/O, and pins its cgroup.
-        for _ in 0..200 {
-            remove_cgroup(&dir);
-            if !dir.exists() {
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    }
-}
-
-fn remove_cgroup(dir: &Path) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.path().is_dir() {
-            remove_cgroup(&entry.path());
-        }
-    }
-    for line in fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default().lines() {
-        if let Ok(pid) = line.parse() {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
-    }
-    let _ = fs::remove_dir(dir);
 }
 
 async fn remove_links(bridge: &str) {

@@ -79,7 +79,7 @@ fn over_limit(pod: &Pod, usage: &PodUsage) -> Option<String> {
         let Some(limit) = limit.filter(|limit| value(&limit.0).is_some_and(|bytes| bytes > 0)) else {
             continue;
         };
-        let used = usage.volumes.get(&volume.name).copied().unwrap_or(0);
+        let used = usage.volumes.get(&volume.name).map_or(0, |used| used.bytes);
         if Some(i128::from(used)) > value(&limit.0) {
             return Some(format!(
                 "Usage of EmptyDir volume {:?} exceeds the limit {:?}. ",
@@ -122,8 +122,8 @@ pub(crate) fn choose(
     evicted: &BTreeSet<String>,
 ) -> Option<Victim> {
     let signal = threshold.signal;
-    let rank = |pod: &Pod, usage: &PodUsage| {
-        let used = i128::from(signal.used(usage));
+    let rank = |pod: &Pod, used: u64| {
+        let used = i128::from(used);
         let requested = requests(pod, signal);
         let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         (used <= requested, priority, Reverse(used - requested), runtime_uid(pod).to_owned())
@@ -131,8 +131,8 @@ pub(crate) fn choose(
     let candidates = pods
         .iter()
         .filter(|pod| is_active(pod) && !is_critical(pod) && !evicted.contains(runtime_uid(pod)))
-        .filter_map(|pod| Some((pod, snapshot.pods.get(runtime_uid(pod))?)));
-    let (pod, usage) = candidates.min_by_key(|(pod, usage)| rank(pod, usage))?;
+        .filter_map(|pod| Some((pod, signal.used(snapshot, runtime_uid(pod))?)));
+    let (pod, _) = candidates.min_by_key(|(pod, used)| rank(pod, *used))?;
     let (_, capacity) = signal.observe(snapshot)?;
     let resource = signal.resource();
     let mut message = format!(
@@ -140,8 +140,10 @@ pub(crate) fn choose(
         format_amount(signal, threshold.quantity(capacity)),
         format_amount(signal, available),
     );
-    for container in &usage.containers {
-        message.push_str(&above_request(pod, container, signal));
+    if signal.counts_bytes()
+        && let Some(usage) = snapshot.pods.get(runtime_uid(pod))
+    {
+        message.extend(usage.containers.iter().map(|container| above_request(pod, container, signal)));
     }
     Some(Victim { uid: runtime_uid(pod).to_owned(), message, is_soft: !threshold.is_hard() })
 }
@@ -198,7 +200,8 @@ mod tests {
 
     use super::*;
     use crate::eviction::thresholds;
-    use crate::stats::machine::{FileSystem, MachineUsage};
+    use crate::stats::Holdings;
+    use crate::stats::machine::{DiskUsage, FileSystem, MachineUsage};
 
     fn pod(name: &str, priority: i32, request: &str, volumes: Value) -> Arc<Pod> {
         let container = json!({ "name": "c", "resources": {
@@ -217,7 +220,7 @@ mod tests {
             working_set_bytes: memory_mi << 20,
             ..ContainerUsage::default()
         };
-        let volumes = [("v".to_owned(), volume_mi << 20)].into();
+        let volumes = [("v".to_owned(), DiskUsage { bytes: volume_mi << 20, inodes: 1 })].into();
         (name.to_owned(), PodUsage { containers: vec![container], volumes, ..PodUsage::default() })
     }
 
@@ -264,6 +267,35 @@ mod tests {
             order.push(victim.uid);
         }
         assert_eq!(order, ["greedier", "greedy", "important", "modest"]);
+    }
+
+    #[test]
+    fn pods_are_ranked_by_the_resource_that_is_short() {
+        let held = [("large", 1 << 30, 1, 1), ("many-files", 1, 9000, 1), ("many-threads", 1, 1, 500)];
+        let pods = held.map(|(name, ..)| pod(name, 0, "0", json!([])));
+        // The pod with the files has crashed.
+        let mut snapshot = snapshot(0, vec![uses("large", 1, 0), uses("many-threads", 1, 0)]);
+        snapshot.machine.processes_max = 1000;
+        for (name, bytes, inodes, processes) in held {
+            let holdings: &mut Holdings = snapshot.holdings.entry(name.to_owned()).or_default();
+            holdings.disk = DiskUsage { bytes, inodes };
+            holdings.processes = processes;
+        }
+        let thresholds = thresholds::parse("nodefs.available<1,nodefs.inodesFree<1,pid.available<1");
+        let victim =
+            |threshold: Threshold| Some(choose(&threshold, 0, &pods, &snapshot, &BTreeSet::new())?.uid);
+        let victims: Vec<_> = thresholds.expect("valid thresholds").into_iter().filter_map(victim).collect();
+        assert_eq!(victims, ["large", "many-files", "many-threads"]);
+    }
+
+    #[test]
+    fn pods_near_their_common_limit_meet_the_memory_threshold() {
+        let thresholds = thresholds::parse("memory.available<100Mi").expect("valid thresholds");
+        for (available_mi, expected) in [(99, 1), (100, 0)] {
+            let pods_memory_available_bytes = Some(available_mi << 20);
+            let snapshot = Snapshot { pods_memory_available_bytes, ..snapshot(500, Vec::new()) };
+            assert_eq!(met(&thresholds, &snapshot).len(), expected);
+        }
     }
 
     #[test]

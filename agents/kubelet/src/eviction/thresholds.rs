@@ -82,7 +82,11 @@ impl Signal {
     pub(crate) fn observe(self, snapshot: &Snapshot) -> Option<(u64, u64)> {
         let machine = &snapshot.machine;
         let (available, capacity) = match self {
-            Signal::MemoryAvailable => (machine.memory_available_bytes(), machine.memory_capacity_bytes),
+            Signal::MemoryAvailable => {
+                // With reservations, pods reach their common limit first. Upstream calls this `allocatableMemory`.
+                let for_pods = snapshot.pods_memory_available_bytes.unwrap_or(u64::MAX);
+                (machine.memory_available_bytes().min(for_pods), machine.memory_capacity_bytes)
+            }
             Signal::NodeFsAvailable => (snapshot.node_fs.available_bytes, snapshot.node_fs.capacity_bytes),
             Signal::NodeFsInodesFree => (snapshot.node_fs.inodes_free, snapshot.node_fs.inodes),
             Signal::ImageFsAvailable => (snapshot.image_fs.available_bytes, snapshot.image_fs.capacity_bytes),
@@ -95,11 +99,14 @@ impl Signal {
         (capacity > 0).then_some((available, capacity))
     }
 
-    /// Returns a pod's usage for ranking. Signals without per-pod accounting rank by disk usage.
-    pub(crate) fn used(self, pod: &PodUsage) -> u64 {
+    /// Returns how much of this resource the pod with the runtime UID `uid` holds, or `None` if it has released it.
+    pub(crate) fn used(self, snapshot: &Snapshot, uid: &str) -> Option<u64> {
+        let (running, holdings) = (snapshot.pods.get(uid), snapshot.holdings.get(uid));
         match self {
-            Signal::MemoryAvailable => pod.working_set_bytes(),
-            _ => pod.disk_bytes(),
+            Signal::MemoryAvailable => running.map(PodUsage::working_set_bytes),
+            Signal::NodeFsAvailable | Signal::ImageFsAvailable => Some(holdings?.disk.bytes),
+            Signal::NodeFsInodesFree | Signal::ImageFsInodesFree => Some(holdings?.disk.inodes),
+            Signal::PidAvailable => running.and(holdings).map(|holdings| holdings.processes),
         }
     }
 }

@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::cgroups;
+use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::KubeletConfig;
 use crate::live_tests::fake_api::Api;
 use crate::live_tests::{Certificates, IMAGE, Outcome, POD, eventually, ready_kubelet, with_a_node};
-use crate::pod::identity::cgroup_parent;
 use crate::qos::CgroupLimits;
 
 #[test]
@@ -55,7 +55,7 @@ async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &Can
     let container = || status()["containerStatuses"][0].clone();
 
     // Simulate a cgroup leaked by a shim that outlived its pod.
-    let abandoned = cgroup_parent(config, "BestEffort", "gone");
+    let abandoned = Hierarchy::of(config).pod("BestEffort", "gone");
     cgroups::write(&format!("{abandoned}/container"), &CgroupLimits::default())?;
     // Simulate a directory leaked by a kubelet that was killed before creating the sandbox.
     let dir = config.pod_dir("u-gone");

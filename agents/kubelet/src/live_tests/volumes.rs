@@ -72,6 +72,14 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     };
     eventually("the missing image is reported", waits).await?;
 
+    let name = json!({ "items": [{ "path": "name", "fieldRef": { "fieldPath": "metadata.name" } }] });
+    let nested = json!({
+        "volumes": [{ "name": "outer", "downwardAPI": name }, { "name": "inner", "emptyDir": {} }],
+        "volumeMounts": [{ "name": "outer", "mountPath": "/a" }, { "name": "inner", "mountPath": "/a/b" }],
+    });
+    let script = "/bin/busybox cp /a/name /a/b && /bin/busybox cat /a/b/name >/dev/termination-log";
+    assert_eq!(termination_message(&api, pod("nested", script, nested)).await?, "nested");
+
     if let Some(device) = LoopDevice::make(config)? {
         api.put(
             "/api/v1/persistentvolumes/disk",
@@ -94,7 +102,7 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     } else {
         report_skipped("a loop device; only the block volume check was skipped");
     }
-    for pod in ["first", "reads", "misses", "writes"] {
+    for pod in ["first", "reads", "misses", "nested", "writes"] {
         let path = format!("{PODS}/{pod}");
         if let Some(mut ending) = api.get(&path) {
             ending["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");

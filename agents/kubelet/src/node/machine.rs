@@ -109,6 +109,21 @@ impl MachineInfo {
         }
     }
 
+    /// Rejects reservations that leave nothing to pods, since a cgroup cannot enforce a limit of zero.
+    pub(crate) fn check_reserved(&self, reserved: Reserved) -> Result<(), KubeletError> {
+        let left = self.unreserved(reserved);
+        for (name, reserved, left) in [
+            ("cpu", reserved.cpu_milli, left.cpu_milli),
+            ("memory", reserved.memory_bytes, left.memory_bytes),
+            ("ephemeral-storage", reserved.storage_bytes, left.storage_bytes),
+        ] {
+            if reserved > 0 && left == 0 {
+                return Err(KubeletError::ReservedEverything(name));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns capacity minus reservations, which is the limit enforced on all pods together.
     pub(crate) fn unreserved(&self, reserved: Reserved) -> NodeResources {
         let cpus = i128::try_from(self.cpus).unwrap_or(1);
@@ -176,6 +191,8 @@ mod tests {
         assert_eq!(machine.allocatable(reserved, &hard), free);
         let facts = node_info(&machine, free, Ipv4Addr::LOCALHOST);
         assert_eq!((facts.memory_bytes, facts.machine_memory_bytes), (800 << 20, 1000 << 20));
+        assert!(machine.check_reserved(reserved).is_ok());
+        assert!(machine.check_reserved(Reserved { cpu_milli: 2000, ..reserved }).is_err());
         for invalid in ["cpu", "cpu=x", "cpu=-1", "gpu=1"] {
             assert!(Reserved::parse(invalid).is_err(), "{invalid}");
         }

@@ -156,13 +156,3 @@ pub(crate) fn container_hash(container: &Container) -> String {
     let text = format!("{}\n{}", container.name, container.image.as_deref().unwrap_or_default());
     hex::encode(&Sha256::digest(text)[..4])
 }
-
-/// Returns the path of a pod's cgroup, which is nested by QoS class as upstream.
-pub(crate) fn cgroup_parent(config: &KubeletConfig, qos: &str, uid: &str) -> String {
-    let root = config.cgroup_root.trim_end_matches('/');
-    match qos {
-        "Guaranteed" => format!("{root}/pod{uid}"),
-        "Burstable" => format!("{root}/burstable/pod{uid}"),
-        _ => format!("{root}/besteffort/pod{uid}"),
-    }
-}

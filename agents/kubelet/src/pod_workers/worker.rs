@@ -68,6 +68,10 @@ const POLICY_WAIT: Duration = Duration::from_secs(30);
 const STATIC_POD_POLICY_WAIT: Duration = Duration::from_secs(5);
 /// Time after which a sync continues without the image that it is pulling.
 const PULL_WAIT: Duration = Duration::from_secs(1);
+/// The delays between the sandboxes of one pod, whether their creation fails or they die.
+const SANDBOX_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
+/// The time without a new sandbox after which those delays start over.
+const SANDBOX_BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// Maximum time between syncs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -106,6 +110,9 @@ pub(crate) struct Worker {
     waiting: BTreeMap<String, Waiting>,
     /// Backoff for failed steps that have no backoff of their own.
     error_backoff: Backoff,
+    sandbox_backoff: Backoff,
+    /// The earliest time for the next sandbox. A failed one changes the runtime's state, which wakes this worker.
+    sandbox_due: Instant,
     volumes_at: Instant,
     csi_volumes_at: Instant,
     /// At most one refresh of the CSI volumes. It has its own task because an expansion can take minutes.
@@ -154,6 +161,8 @@ impl Worker {
             status_manager: StatusManager::default(),
             waiting: BTreeMap::new(),
             error_backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(20)),
+            sandbox_backoff: SANDBOX_BACKOFF,
+            sandbox_due: Instant::now(),
             volumes_at: Instant::now(),
             csi_volumes_at: Instant::now(),
             csi_refresh: JoinSet::new(),
@@ -239,6 +248,10 @@ impl Worker {
                         }
                         resync_at = Some(after(Timestamp::now(), self.error_backoff.next_delay()));
                     }
+                }
+                if matches!(plan.ops.last(), Some(Op::CreateSandbox { .. })) && self.sandbox_due > started {
+                    let left = self.sandbox_due.saturating_duration_since(Instant::now());
+                    resync_at = earlier(plan.resync_at, after(Timestamp::now(), left));
                 }
             } else {
                 self.error_backoff.reset();
@@ -541,8 +554,14 @@ impl Worker {
         let now = Timestamp::now();
         let pod = &desired.pod;
         match op {
+            Op::CreateSandbox { .. } if Instant::now() < self.sandbox_due => StepResult::Waiting,
             Op::CreateSandbox { attempt } => {
-                match self.shared.runtime.create_sandbox(pod, *attempt, now).await {
+                if self.sandbox_due.elapsed() >= SANDBOX_BACKOFF_RESET {
+                    self.sandbox_backoff.reset();
+                }
+                let created = self.shared.runtime.create_sandbox(pod, *attempt, now).await;
+                self.sandbox_due = Instant::now() + self.sandbox_backoff.next_delay();
+                match created {
                     Ok(()) => StepResult::Progress,
                     Err(()) => StepResult::Failed,
                 }
@@ -562,26 +581,28 @@ impl Worker {
                         &self.node.config.pod_dir(&PodIdentity::of(pod).uid),
                     );
                 }
-                self.step_result(self.node.cri.remove_container(id).await)
+                self.step_result(pod, "RemoveContainer", self.node.cri.remove_container(id).await)
             }
             Op::StopSandbox { id } => {
                 let stopped = self.shared.runtime.limiter.occupy_during(self.node.cri.stop_sandbox(id)).await;
                 self.sync_state.stopped_sandboxes.extend(stopped.is_ok().then(|| id.clone()));
-                self.step_result(stopped)
+                self.step_result(pod, "KillPodSandbox", stopped)
             }
             Op::RemoveSandbox { id } => {
                 self.sync_state.stopped_sandboxes.remove(id);
-                self.step_result(self.node.cri.remove_sandbox(id).await)
+                self.step_result(pod, "RemovePodSandbox", self.node.cri.remove_sandbox(id).await)
             }
             Op::Finish => self.finish(desired).await,
         }
     }
 
-    fn step_result(&self, result: Result<(), crate::cri::CriError>) -> StepResult {
+    fn step_result(&self, pod: &Pod, action: &str, result: Result<(), crate::cri::CriError>) -> StepResult {
         match result {
             Ok(()) => StepResult::Progress,
             Err(error) => {
-                tracing::warn!(%error, "pod sync step failed");
+                tracing::warn!(%error, pod = %name(pod), action, "pod sync step failed");
+                let message = format!("error killing pod: failed to {action:?} for {:?}: {error}", uid(pod));
+                self.node.events.warning(PodIdentity::of(pod).reference(None), "FailedKillPod", message);
                 StepResult::Failed
             }
         }

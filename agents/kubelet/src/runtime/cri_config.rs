@@ -10,6 +10,7 @@ use client::k8s_openapi::api::core::v1::{
 use client::pod_resources::qos_class;
 use k8s_cri::v1 as cri;
 
+use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::KubeletConfig;
 use crate::pod::budget::Budget;
 use crate::pod::env::{self, PATH_BYTES_MAX, expand_all};
@@ -77,7 +78,7 @@ pub(crate) fn sandbox(
         labels,
         annotations: sandbox_metadata(pod.metadata.annotations.as_ref()),
         linux: Some(cri::LinuxPodSandboxConfig {
-            cgroup_parent: identity::cgroup_parent(config, qos, &identity.uid),
+            cgroup_parent: Hierarchy::of(config).pod(qos, &identity.uid),
             security_context: Some(context),
             sysctls: security
                 .and_then(|security| security.sysctls.as_ref())
@@ -102,6 +103,7 @@ pub(crate) struct ContainerInputs<'a> {
     pub(crate) mounts: Vec<cri::Mount>,
     pub(crate) devices: Vec<cri::Device>,
     pub(crate) node_memory_bytes: i128,
+    pub(crate) has_cgroup_v2: bool,
     pub(crate) config: &'a KubeletConfig,
 }
 
@@ -134,6 +136,11 @@ pub(crate) fn container(
         ),
         (identity::GRACE_PERIOD.to_owned(), grace.to_string()),
     ]);
+    let mut resources = qos::container_resources(pod_spec, spec, inputs.node_memory_bytes);
+    if inputs.has_cgroup_v2 && !inputs.config.single_process_oom_kill {
+        // A container that has lost one of its processes would otherwise keep running, and look healthy.
+        resources.unified.insert("memory.oom.group".to_owned(), "1".to_owned());
+    }
     Ok(cri::ContainerConfig {
         metadata: Some(cri::ContainerMetadata { name: spec.name.clone(), attempt: inputs.attempt }),
         image: Some(crate::cri::image_spec(&inputs.image.id)),
@@ -150,7 +157,7 @@ pub(crate) fn container(
         stdin_once: spec.stdin_once == Some(true),
         tty: spec.tty == Some(true),
         linux: Some(cri::LinuxContainerConfig {
-            resources: Some(qos::container_resources(pod_spec, spec, inputs.node_memory_bytes)),
+            resources: Some(resources),
             security_context: Some(with_user(context, inputs.image)),
         }),
         ..Default::default()
@@ -367,6 +374,28 @@ pub(super) mod tests {
         assert_eq!(seccomp.localhost_ref, "/root-dir/seccomp/own.json");
         assert_eq!(context.apparmor.map(|own| own.profile_type), Some(ProfileType::Unconfined.into()));
         assert!(context.masked_paths.iter().any(|path| path == "/proc/kcore"));
+    }
+
+    #[test]
+    fn oom_kill_ends_the_whole_container_under_cgroup_v2() {
+        let pod = pod(json!({ "containers": [{ "name": "c" }] }));
+        let oom_group = |has_cgroup_v2, single_process_oom_kill| {
+            let inputs = ContainerInputs {
+                attempt: 0,
+                image: &cri::Image::default(),
+                target: None,
+                environment: Vec::new(),
+                mounts: Vec::new(),
+                devices: Vec::new(),
+                node_memory_bytes: 0,
+                has_cgroup_v2,
+                config: &KubeletConfig { single_process_oom_kill, ..kubelet() },
+            };
+            let config = container(&pod, &Spec::default(), inputs).expect("valid container");
+            config.linux?.resources?.unified.remove("memory.oom.group")
+        };
+        assert_eq!(oom_group(true, false).as_deref(), Some("1"));
+        assert_eq!((oom_group(true, true), oom_group(false, false)), (None, None));
     }
 
     #[test]

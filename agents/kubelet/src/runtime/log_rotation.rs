@@ -11,7 +11,8 @@ use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 
 use crate::context::NodeContext;
-use crate::pod::identity;
+use crate::log_links;
+use crate::pod::identity::{self, CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity};
 use crate::runtime::observed::Container;
 
 /// Upstream's defaults: 10 MiB per file and five files per container.
@@ -21,15 +22,20 @@ const LOG_FILES_MAX: usize = 5;
 const COMPRESSED: &str = "gz";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Periodically rotates the logs of running containers.
+/// Periodically rotates the logs of running containers, and restores their links.
 pub(crate) async fn run(node: Arc<NodeContext>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        log_links::remove_dangling(&node.config, &node.config.pod_logs_dir);
         let containers = node.cri.containers(&[]).await.unwrap_or_default();
         let running = i32::from(cri::ContainerState::ContainerRunning);
         for container in containers.into_iter().filter(|container| container.state == running) {
             let Ok(Some(status)) = node.cri.container_status(&container.id).await else { continue };
             let path = std::path::PathBuf::from(&status.log_path);
+            let label = |key: &str| container.labels.get(key).cloned().unwrap_or_default();
+            let pod =
+                PodIdentity { namespace: label(POD_NAMESPACE), name: label(POD_NAME), uid: label(POD_UID) };
+            log_links::create(&node.config, &pod, &label(CONTAINER_NAME), &container.id, &path);
             let log = path.clone();
             let rotating = move || rotate(&log, LOG_BYTES_MAX, LOG_FILES_MAX, Timestamp::now());
             // Compression is too slow for the async runtime.

@@ -38,9 +38,10 @@ use crate::runtime::start_limiter::StartLimiter;
 use crate::volumes::csi::mounter::CsiVolumes;
 use crate::volumes::error::VolumeError;
 use crate::volumes::image::mount_image;
-use crate::volumes::manager::{VolumeContext, VolumeLocation, VolumeManager};
+use crate::volumes::manager::{VolumeContext, VolumeLocation, VolumeManager, has_content};
+use crate::volumes::nested;
 use crate::volumes::sub_path::{SubPathMounts, check_sub_path};
-use crate::{cgroups, stats};
+use crate::{cgroups, log_links, stats};
 
 /// Minimum time between the stop signal and SIGKILL, as upstream.
 const GRACE_MIN: Duration = Duration::from_secs(2);
@@ -116,6 +117,7 @@ impl RuntimeManager {
         let made = own.and_then(|()| fs::create_dir_all(identity.log_dir(&self.node.config)));
         made.map_err(|error| failed(SandboxError::Io(error)))?;
         cgroups::create_pod(&self.node.config, pod)
+            .await
             .map_err(|source| failed(SandboxError::Cgroups { uid: identity.uid.clone(), source }))?;
         let mut sandbox =
             cri_config::sandbox(&self.node.config, pod, attempt, &self.resolver().map_err(&failed)?);
@@ -213,6 +215,9 @@ impl RuntimeManager {
         }
         // The container has its own mounts now, so the subPath bind mounts can be released.
         drop((slot, sub_paths));
+        let identity = PodIdentity::of(pod);
+        let log = identity.log_dir(&self.node.config).join(identity::log_path(name, attempt));
+        log_links::create(&self.node.config, &identity, name, &id, &log);
         self.node.events.normal(object_ref.clone(), "Started", "Container started");
 
         let hook = spec.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref());
@@ -276,16 +281,16 @@ impl RuntimeManager {
             return Err(ResizeError::BelowUsage(problem));
         }
         let (old, new) = (pod_limits(before), pod_limits(spec));
-        let apply = |limits: &CgroupLimits| cgroups::update_pod(&self.node.config, pod, spec, limits);
+        let apply = |limits: CgroupLimits| cgroups::update_pod(&self.node.config, pod, spec, limits);
         // A container's limit may not exceed the pod's, so grow the pod first and shrink it last.
-        apply(&old.max(new))?;
+        apply(old.max(new)).await?;
         for (name, id) in containers {
             let Some(container) = find_container(pod, name) else { continue };
             let resources = container_resources(spec, &container, self.node.info.machine_memory_bytes);
             self.node.cri.update_container(id, resources).await?;
             resize.actuate(&container);
         }
-        Ok(apply(&new)?)
+        Ok(apply(new).await?)
     }
 
     /// Returns the pod IPs, or the node IP for a host network pod.
@@ -349,7 +354,8 @@ impl RuntimeManager {
         if logs.exists() {
             fs::remove_dir_all(&logs)?;
         }
-        cgroups::remove_pod(&self.node.config, &identity.uid);
+        log_links::remove_dangling(&self.node.config, &logs);
+        cgroups::remove_pod(&self.node.config, &identity.uid).await;
         Ok(())
     }
 
@@ -408,6 +414,7 @@ impl RuntimeManager {
             mounts,
             devices,
             node_memory_bytes: self.node.info.machine_memory_bytes,
+            has_cgroup_v2: cgroups::is_v2(),
             config: &self.node.config,
         };
         Ok((cri_config::container(pod, spec, inputs)?, sub_paths))
@@ -506,6 +513,13 @@ impl RuntimeManager {
             extra.push(bind(message_path, &path));
         }
         mounts.extend(extra);
+        let is_generated = |name: &str| {
+            let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+            volumes.any(|volume| volume.name == name && has_content(volume))
+        };
+        let generated = spec.volume_mounts.iter().flatten().filter(|mount| is_generated(&mount.name));
+        let generated: Vec<&str> = generated.map(|mount| mount.mount_path.as_str()).collect();
+        nested::create_mount_points(&mounts, &generated)?;
         Ok((mounts, sub_paths))
     }
 }

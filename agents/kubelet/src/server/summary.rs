@@ -91,7 +91,8 @@ fn pod_summary(uid: &str, pod: &PodUsage, snapshot: &Snapshot) -> Value {
         .volumes
         .iter()
         .map(|(name, used)| {
-            let mut volume = share(&snapshot.node_fs, *used, &snapshot.at);
+            let mut volume = share(&snapshot.node_fs, used.bytes, &snapshot.at);
+            volume["inodesUsed"] = json!(used.inodes);
             volume["name"] = json!(name);
             volume
         })

@@ -13,7 +13,7 @@ use crate::tree::{self, Visit};
 /// Length of a `USER_HZ` tick, in which `/proc/stat` reports CPU time.
 const NANOSECONDS_PER_TICK: u64 = 10_000_000;
 /// Maximum number of entries in a directory walk. Larger trees are undercounted.
-const WALKED_MAX: usize = 200_000;
+const WALKED_MAX: u64 = 200_000;
 
 /// Resource usage of the whole machine. Counters are cumulative since boot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -121,19 +121,32 @@ impl FileSystem {
     }
 }
 
-/// Returns the disk usage of a directory tree in bytes, skipping unreadable entries.
-pub(crate) fn disk_usage(dir: &Path) -> u64 {
-    let mut bytes = 0;
-    let mut seen = 0;
+/// Space and inodes in use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DiskUsage {
+    pub(crate) bytes: u64,
+    pub(crate) inodes: u64,
+}
+
+impl std::ops::AddAssign for DiskUsage {
+    fn add_assign(&mut self, other: DiskUsage) {
+        self.bytes += other.bytes;
+        self.inodes += other.inodes;
+    }
+}
+
+/// Returns the disk usage of a directory tree, skipping unreadable entries.
+pub(crate) fn disk_usage(dir: &Path) -> DiskUsage {
+    let mut usage = DiskUsage::default();
     // A walk that ends early still yields a lower bound.
     let _ = tree::walk(dir, |visit, path| {
         if visit != Visit::Finished {
-            seen += 1;
-            bytes += fs::symlink_metadata(path).map_or(0, |found| found.blocks() * 512);
+            usage.inodes += 1;
+            usage.bytes += fs::symlink_metadata(path).map_or(0, |found| found.blocks() * 512);
         }
-        if seen < WALKED_MAX { Ok(()) } else { Err(std::io::Error::other("too many entries")) }
+        if usage.inodes < WALKED_MAX { Ok(()) } else { Err(std::io::Error::other("too many entries")) }
     });
-    bytes
+    usage
 }
 
 #[cfg(test)]
@@ -158,7 +171,7 @@ mod tests {
         fs::create_dir(dir.path().join("d"))?;
         fs::write(dir.path().join("d/f"), vec![1; 100_000])?;
         let used = disk_usage(dir.path());
-        assert!((100_000..200_000).contains(&used), "{used}");
+        assert!((100_000..200_000).contains(&used.bytes) && used.inodes == 2, "{used:?}");
         Ok(())
     }
 
@@ -166,10 +179,10 @@ mod tests {
     fn disk_usage_includes_files_beyond_the_longest_path() -> std::io::Result<()> {
         let dir = tempfile::tempdir()?.keep();
         let deepest = tree::tests::nest(&dir, 2100)?;
-        let before = disk_usage(&dir);
+        let before = disk_usage(&dir).bytes;
         fs::write(tree::fd_path(&deepest).join("f"), vec![1; 100_000])?;
         drop(deepest);
-        let after = disk_usage(&dir);
+        let after = disk_usage(&dir).bytes;
         tree::remove_tree(&dir)?;
         assert!(after >= before + 100_000, "{before} {after}");
         Ok(())

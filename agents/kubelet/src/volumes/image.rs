@@ -37,7 +37,15 @@ pub(crate) async fn mount_image(node: &NodeContext, image: &str, dir: &Path) -> 
     // Remove a stale view left by a kubelet that was killed at this point.
     let _ = snapshots.remove(namespaced(remove.clone())).await;
     let view = ViewSnapshotRequest { snapshotter, key, parent, ..Default::default() };
-    let viewed = snapshots.view(namespaced(view)).await.map_err(CriError::from)?.into_inner();
+    let viewed = snapshots.view(namespaced(view)).await.map_err(CriError::from);
+    // Layers can be discarded after a reboot, and only a container or a pull unpacks them again.
+    if viewed.as_ref().is_err_and(CriError::is_not_found) {
+        let was_pulled = node.cri.image(image).await?.is_some_and(|found| !found.repo_digests.is_empty());
+        if was_pulled {
+            node.cri.remove_image(image).await?;
+        }
+    }
+    let viewed = viewed?.into_inner();
     let mounted = mount_layers(&viewed.mounts, dir);
     snapshots.remove(namespaced(remove)).await.map_err(CriError::from)?;
     mounted

@@ -439,7 +439,7 @@ fn is_external(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
 }
 
-fn has_content(volume: &Volume) -> bool {
+pub(crate) fn has_content(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
         || volume.projected.is_some()

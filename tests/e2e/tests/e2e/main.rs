@@ -28,6 +28,7 @@ mod metrics;
 mod migration;
 mod multi_host;
 mod networking;
+mod node;
 mod pod_continuity;
 mod power_loss;
 mod recover;
@@ -76,6 +77,7 @@ fn main() -> ExitCode {
         Group::new(cli::SCENARIOS),
         Group::new(runtimes::SCENARIOS),
         Group::new(pod_continuity::SCENARIOS),
+        Group::new(node::SCENARIOS),
         Group::new(ha::SCENARIOS),
         Group::new(etcdctl::SCENARIOS),
         Group::new(store_flags::SCENARIOS),
@@ -89,6 +91,7 @@ fn main() -> ExitCode {
         Group::new(metrics::SCENARIOS),
         Group::new(admission::SCENARIOS),
         Group::new(heavy_workloads::SCENARIOS),
+        Group::new(node::SERIAL_SCENARIOS).serial(),
         Group::new(tenants::SCENARIOS).serial(),
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
@@ -96,6 +99,7 @@ fn main() -> ExitCode {
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(node::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(succession::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(upgrade::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

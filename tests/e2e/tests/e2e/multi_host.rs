@@ -309,7 +309,7 @@ fn worker_restart_and_disk_pressure(
     let before = status()?["containerStatuses"][0]["containerID"].clone();
     let [dir, run_dir] = WORKER_DIRS.map(Path::new);
     let socket = run_dir.join("worker-1/containerd.sock").display().to_string();
-    simulate_power_loss(dir, run_dir, "/xebec-default-worker-1")?;
+    simulate_power_loss(dir, run_dir)?;
     let any_disk = "--image-gc-high-threshold 0 --image-gc-low-threshold 0";
     let running = start(&format!("{ENOUGH_MEMORY} {ANY_AGE} {any_disk}"))?;
     let again = eventually("the pod runs again", READY, || {
