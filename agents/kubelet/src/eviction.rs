@@ -190,6 +190,8 @@ pub(crate) async fn run(
         let holds_some = |uid: &str| threshold.signal.used(&snapshot, uid).is_some();
         last_victim = last_victim.filter(|(uid, until)| holds_some(uid) && Instant::now() < *until);
         if found_some || last_victim.is_some() {
+            // If the shortage outlasts this victim, its cause must be measured anew.
+            disk_short_since = None;
             continue;
         }
         let message = format!("Attempting to reclaim {}", threshold.signal.resource());
@@ -208,6 +210,7 @@ pub(crate) async fn run(
                 last_victim = Some((victim.uid.clone(), Instant::now() + grace + VICTIM_WAIT));
                 crate::metrics::EVICTIONS.with([threshold.signal.name()]).inc();
                 manager.add(victim);
+                disk_short_since = None;
             }
             None => tracing::warn!(?threshold, "eviction threshold met, but no pod is evictable"),
         }

@@ -76,10 +76,11 @@ pub(super) fn power_cuts() -> Result<()> {
         kubectl.ok(&["delete", "pod", &names[1], "--grace-period=1", "--wait=false"])?;
 
         far.process = None;
-        simulate_power_loss(&dir, &cluster.run_dir("far")?)?;
         // Any sync commits the journal, and with it the names of files whose contents are still in memory.
         File::create(disk.path().join(format!("synced-{round}")))?.sync_all()?;
         let crashed = disk.simulate_power_loss(&round.to_string())?.mount()?;
+        // This comes after the copy, because unmounting a container's overlay syncs the disk.
+        simulate_power_loss(&dir, &cluster.run_dir("far")?)?;
         drop(mounts);
         disk = crashed;
         mounts = Mounts::new(&disk, &dir)?;
