@@ -52,7 +52,7 @@ build:
 release package bench-etcd bench-outages bench-scale bench-upstream: PROFILE = release
 release: build
 
-# Builds a Debian package, a tarball and an OCI image in target/package/.
+# Builds a .deb, an .rpm, a tarball, an OCI image and their checksums in target/package/.
 package: build
 	@.ci/packages package
 	cli/xebec/packaging/build $(XEBEC) $(CARGO_TARGET_DIR)/package

@@ -57,6 +57,8 @@ pub struct KubeletConfig {
     pub has_local_path: bool,
     /// The enforcer of NetworkPolicies, for which new sandboxes wait.
     pub policy_enforcer: Option<Arc<dyn PolicyEnforcer>>,
+    /// The continuous checks whose conditions the Node reports, or `None` for no checks.
+    pub checks: Option<ChecksConfig>,
     /// Settings of the HTTPS server for logs, exec and port forwarding.
     pub server: ServerConfig,
     /// Pod capacity that the Node reports (upstream's `maxPods`).
@@ -148,6 +150,19 @@ pub enum PodNetwork {
     External,
 }
 
+/// What the continuous checks must know about the components beside the kubelet.
+#[derive(Clone, Debug)]
+pub struct ChecksConfig {
+    /// The name of the network namespace that the process has entered, for `xebec doctor`.
+    pub netns: Option<String>,
+    /// The CIDR that contains every node's pod CIDR.
+    pub pod_cidr: Subnet,
+    /// The cluster IP of the `kubernetes` Service, unless another program implements Services.
+    pub api_service: Option<Ipv4Addr>,
+    /// Whether the worker serves cluster DNS.
+    pub has_dns: bool,
+}
+
 /// Settings of the kubelet's HTTPS server.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
@@ -188,6 +203,7 @@ impl KubeletConfig {
             cni_conf_dir: None,
             has_local_path: true,
             policy_enforcer: None,
+            checks: None,
             server,
             pods_max: 110,
             cgroup_root: "/kubepods".to_owned(),
@@ -245,7 +261,7 @@ impl ManagedContainerd {
         ManagedContainerd {
             binary: "containerd".into(),
             state_dir: state_dir.into(),
-            cni_bin_dir: "/usr/lib/cni".into(),
+            cni_bin_dir: network::cni::plugin_dir(),
             plain_http_registries: Vec::new(),
             registries: Registries::default(),
             snapshotter: "overlayfs".to_owned(),

@@ -1,8 +1,11 @@
 //! The configuration, clients and caches that all kubelet components share.
 
+use std::sync::Arc;
+
 use client::k8s_openapi::api::core::v1::{Node, ObjectReference, Service};
 use client::kube::Client;
 use client::{EventQueue, Informer};
+use problem_detector::Detector;
 
 use crate::config::KubeletConfig;
 use crate::cri::Cri;
@@ -23,6 +26,7 @@ pub(crate) struct NodeContext {
     pub(crate) services: Informer<Service>,
     pub(crate) nodes: Informer<Node>,
     pub(crate) info: NodeInfo,
+    pub(crate) problem_detector: Option<Arc<Detector>>,
 }
 
 /// Returns the object reference for events about the node.

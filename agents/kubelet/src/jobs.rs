@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Pod;
 use client::{Informer, kube};
-use component_base::{Impact, Job, Task, Tasks};
+use component_base::{Health, Impact, Job, Task, Tasks};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -44,6 +44,7 @@ pub(crate) struct Parts {
     pub(crate) allocatable: NodeResources,
     pub(crate) unreserved: NodeResources,
     pub(crate) thresholds: Vec<Threshold>,
+    pub(crate) health: Health,
     pub(crate) stop: CancellationToken,
 }
 
@@ -63,6 +64,9 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     let network =
         Job::new("pod-network", Impact::Degraded, "check the host's links, routes and kernel modules");
     spawn(network, |it, task| node::network::run(it.node.clone(), it.node.nodes.clone(), task).boxed());
+    spawn(host("problem-detector"), |it, task| {
+        node::problems::run(it.node, it.workers.eviction.clone(), it.health, task).boxed()
+    });
     spawn(host("local-path"), |it, _| {
         volumes::local_path::run(it.node.clone(), it.node.nodes.clone()).boxed()
     });

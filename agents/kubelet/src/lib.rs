@@ -150,6 +150,7 @@ async fn serve(
         services: informers.of::<Service>(),
         nodes: informers.of::<Node>(),
         info: machine::node_info(&machine, allocatable, config.node_ip),
+        problem_detector: node::problems::detector(&config),
         config,
     });
     let admitted = Arc::new(AdmittedPods::default());
@@ -194,6 +195,7 @@ async fn serve(
         allocatable,
         unreserved,
         thresholds: limits.thresholds,
+        health: informers.health().clone(),
         stop: stop.clone(),
     };
     let tasks = Tasks::until(informers.health(), &stop);

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -11,6 +12,34 @@ use crate::subnet::Subnet;
 /// The configuration file name. containerd uses the first file in lexical order, so a third-party CNI with a
 /// lower prefix takes precedence.
 pub const FILE_NAME: &str = "10-xebec.conflist";
+
+/// Where Debian, Fedora and upstream's archive put the reference plugins.
+const PLUGIN_DIRS: [&str; 3] = ["/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin"];
+
+/// Returns the first of the usual directories that has the `bridge` plugin, or else Debian's.
+pub fn plugin_dir() -> PathBuf {
+    PLUGIN_DIRS
+        .into_iter()
+        .find(|dir| Path::new(dir).join("bridge").exists())
+        .unwrap_or(PLUGIN_DIRS[0])
+        .into()
+}
+
+/// The number of addresses at the end of a node's pod CIDR that are kept for the probes of its network. A /24 then has 250
+/// for pods.
+pub const PROBES: u32 = 3;
+/// A smaller network has no addresses to spare.
+const PROBED_PREFIX_MAX: u8 = 28;
+
+/// Returns the address of probe `index`, counted down from the last host of `pod_cidr`, or `None` if the network is too
+/// small for probes.
+pub fn probe_address(pod_cidr: Subnet, index: u32) -> Option<Ipv4Addr> {
+    if pod_cidr.prefix() > PROBED_PREFIX_MAX {
+        return None;
+    }
+    let broadcast = u32::MAX >> pod_cidr.prefix();
+    pod_cidr.nth(broadcast.checked_sub(index + 1)?)
+}
 
 /// Parameters of a node's pod network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +62,11 @@ pub struct BridgeNetwork {
 /// mode lets a pod reach itself through its own Service. `forceAddress` replaces the bridge's address when the
 /// node has been assigned another pod CIDR.
 pub fn conflist(network: &BridgeNetwork) -> Value {
+    let mut range =
+        json!({ "subnet": format!("{}/{}", network.pod_cidr.network(), network.pod_cidr.prefix()) });
+    if let Some(last) = probe_address(network.pod_cidr, PROBES) {
+        range["rangeEnd"] = json!(last);
+    }
     json!({
         "cniVersion": "0.4.0",
         "name": network.name,
@@ -48,7 +82,7 @@ pub fn conflist(network: &BridgeNetwork) -> Value {
                 "ipam": {
                     "type": "host-local",
                     "dataDir": network.data_dir,
-                    "ranges": [[{ "subnet": format!("{}/{}", network.pod_cidr.network(), network.pod_cidr.prefix()) }]],
+                    "ranges": [[range]],
                     "routes": [{ "dst": "0.0.0.0/0" }],
                 },
             },
@@ -97,6 +131,7 @@ mod tests {
         let list = conflist(&network);
         let bridge = &list["plugins"][0];
         assert_eq!(bridge["ipam"]["ranges"][0][0]["subnet"], "10.244.3.0/24");
+        assert_eq!(bridge["ipam"]["ranges"][0][0]["rangeEnd"], "10.244.3.251");
         assert_eq!(bridge["ipMasq"], false);
         assert_eq!(bridge["hairpinMode"], true);
         assert_eq!(list["plugins"].as_array().map(Vec::len), Some(1));

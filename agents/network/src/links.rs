@@ -147,6 +147,11 @@ impl Links {
         self.add(&format!("bridge {name}"), LinkBridge::new(name).build()).await
     }
 
+    /// Creates a bridge in the down state, which keeps its `hardware` address as ports come and go.
+    pub async fn create_bridge_with_address(&self, name: &str, hardware: [u8; 6]) -> Result<(), LinkError> {
+        self.add(&format!("bridge {name}"), LinkBridge::new(name).address(hardware.into()).build()).await
+    }
+
     /// Creates a veth pair in this namespace, in the down state.
     pub async fn create_veth(&self, name: &str, peer: &str) -> Result<(), LinkError> {
         self.add(&format!("veth pair {name}, {peer}"), LinkVeth::new(name, peer).build()).await
@@ -294,8 +299,15 @@ impl Links {
 
     /// Removes an address that [`Links::lease_address`] added. Succeeds if it has expired.
     pub async fn release_address(&self, name: &str, address: Ipv4Addr) -> Result<(), LinkError> {
-        let index = self.index(name).await?;
-        let message = AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(address, 32).build();
+        self.delete_address(name, Subnet::new(address, 32).expect("invariant: 32 is a valid prefix length"))
+            .await
+    }
+
+    /// Removes an address from a link. Succeeds if the link does not have it.
+    pub async fn delete_address(&self, name: &str, subnet: Subnet) -> Result<(), LinkError> {
+        let (index, address) = (self.index(name).await?, subnet.address());
+        let message =
+            AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(address, subnet.prefix()).build();
         match self.handle.address().del(message).execute().await {
             Err(error) if errno(&error) != Some(Errno::EADDRNOTAVAIL) => {
                 Err(kernel(&format!("remove address {address} from {name}"), &error))

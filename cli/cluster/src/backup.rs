@@ -12,3 +12,4 @@ mod s3;
 pub mod sealed;
 pub mod series;
 pub mod source;
+pub mod uncollected_key;

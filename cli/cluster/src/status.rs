@@ -1,6 +1,7 @@
 //! Asks all masters for their state at once, for `xebec status`. The JSON form of a [`Report`] is the command's
 //! machine-readable output.
 
+mod nodes;
 pub mod verdict;
 
 use std::time::Duration;
@@ -15,18 +16,22 @@ use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
 use serde::Serialize;
-use serde_json::Value;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::bootstrap::host_certificates::CertificateStatus;
 use crate::bootstrap::local_cluster::ClusterDir;
-use crate::bootstrap::worker_join::is_ready;
 use crate::clients::admin::{Admin, Masters};
 use crate::clients::backups::{BACKUP_STATUS_PATH, BackupStatus};
+use crate::clients::certificates;
 use crate::files;
+
+pub use self::nodes::Node;
 
 /// The time allowed for all queries together. A host that is powered off never responds.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The part of that time which a master gets to check its certificates.
+const CERTIFICATES_TIMEOUT: Duration = Duration::from_secs(1);
 /// The role of a master that did not respond.
 pub const UNREACHABLE: &str = "Unreachable";
 /// The role of a master that responds, but whose cluster has a successor or waits for its predecessor to stop.
@@ -87,6 +92,9 @@ pub struct MasterReport {
     /// The state of its scheduled backups.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backups: Option<BackupStatus>,
+    /// Its certificates that are invalid or expire within 30 days.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub certificates: Vec<CertificateStatus>,
     /// The health of its background jobs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tasks: Vec<health::Report>,
@@ -106,17 +114,6 @@ pub struct Lease {
     pub expires_in_milliseconds: u64,
 }
 
-/// The state of one node.
-#[derive(Clone, Debug, Serialize)]
-pub struct Node {
-    /// Its name.
-    pub name: String,
-    /// Whether its Ready condition is true.
-    pub ready: bool,
-    /// The version of its kubelet.
-    pub version: Option<String>,
-}
-
 /// Queries the masters, and returns within three seconds whether or not they respond. Confirming that a follower is
 /// stuck takes [`STUCK_AFTER`] more. `cluster_dir` is the directory of the cluster on this host, if it has one.
 pub fn collect<'a>(
@@ -129,7 +126,11 @@ pub fn collect<'a>(
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let nodes = OnceCell::new();
         let queries = masters.urls.iter().map(async |(name, url)| {
-            let (member, lease) = query_master(cluster_dir, &admin, name, url, deadline).await;
+            let (certificates, (mut member, lease)) = tokio::join!(
+                certificate_problems(&admin, url),
+                Box::pin(query_master(cluster_dir, &admin, name, url, deadline))
+            );
+            member.certificates = certificates;
             if member.ready {
                 // The verdict reports it if no master lists the nodes.
                 let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
@@ -157,7 +158,7 @@ pub fn collect<'a>(
             term: lease.term,
             expires_in_milliseconds: lease.expires_in_milliseconds,
         });
-        let nodes = nodes.get().map(|nodes| nodes.iter().map(summarize_node).collect());
+        let nodes = nodes.get().map(|nodes| nodes.iter().map(Node::of).collect());
         let disagreements = find_disagreements(&admin, &members).await;
         Ok(Report { cluster: masters.cluster.clone(), quorum, members, leader_lease, nodes, disagreements })
     })
@@ -193,12 +194,12 @@ async fn find_disagreements(admin: &Admin, members: &[MasterReport]) -> Vec<Stri
     problems
 }
 
-fn summarize_node(node: &Value) -> Node {
-    Node {
-        name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
-        ready: is_ready(node),
-        version: node["status"]["nodeInfo"]["kubeletVersion"].as_str().map(str::to_owned),
-    }
+/// Asks a master about its certificates. Its files may hang, and only administrators may ask, so failures are ignored.
+async fn certificate_problems(admin: &Admin, url: &str) -> Vec<CertificateStatus> {
+    let asked = timeout(CERTIFICATES_TIMEOUT, certificates::call(admin, url, &certificates::Request::Status));
+    let Ok(Ok(mut report)) = asked.await else { return Vec::new() };
+    report.certificates.retain(|certificate| certificate.problem.is_some());
+    report.certificates
 }
 
 async fn query_master(

@@ -5,7 +5,6 @@
 //!   `xebec master` and `xebec worker`. This crate links neither.
 
 mod cleanup;
-mod dns_probe;
 mod host_network;
 mod lifecycle;
 mod processes;

@@ -20,11 +20,12 @@ use tokio::sync::mpsc;
 use crate::host_network::{self, check_ports};
 use crate::processes::{Failure, Process, Processes};
 use crate::progress::Progress;
-use crate::{cleanup, dns_probe, worker_command};
+use crate::{cleanup, worker_command};
 
 const WORKER_GRACE: Duration = Duration::from_secs(20);
 /// The startup timeout. Even on a busy host, a healthy cluster starts much faster.
 const READY_WAIT: Duration = Duration::from_secs(120);
+const DNS_TIMEOUT: Duration = Duration::from_millis(300);
 const READY_POLL: Duration = Duration::from_millis(50);
 
 /// Sets up the host, starts all processes and keeps them running until SIGTERM or SIGINT, then cleans up.
@@ -205,7 +206,7 @@ async fn wait_for_dns(cluster: &Cluster, deadline: Instant) -> Result<()> {
     let name = format!("kubernetes.default.svc.{}", cluster.networking.cluster_domain);
     for worker in &cluster.workers {
         let namespace = host_network::namespace(cluster, worker)?;
-        while let Err(error) = dns_probe::query(&namespace, server, &name).await {
+        while let Err(error) = problem_detector::dns::query(&namespace, server, &name, DNS_TIMEOUT).await {
             if Instant::now() >= deadline {
                 return Err(
                     error.context(format!("cluster DNS at {server} is not responding on {}", worker.name))

@@ -25,7 +25,7 @@ pub(crate) fn process_args(cluster_dir: &ClusterDir, cluster: &Cluster, worker: 
         ("--static-pods", cluster_dir.worker(&worker.name).join("static-pods").display().to_string()),
         // The workers share a host, so even a third-party plugin must not use the conventional directories.
         ("--cni-conf-dir", cluster_dir.worker(&worker.name).join("cni/net.d").display().to_string()),
-        ("--cni-bin-dir", "/usr/lib/cni".to_owned()),
+        ("--cni-bin-dir", network::cni::plugin_dir().display().to_string()),
         ("--eviction-hard", UP_EVICTION.to_owned()),
         ("--image-gc-high-threshold", "100".to_owned()),
     ] {

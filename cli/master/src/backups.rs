@@ -1,7 +1,7 @@
 //! A master's part in backups: the schedule, and the endpoints behind `xebec snapshot`.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,14 +11,15 @@ use apiserver::{Extension, ExtensionHandler};
 use async_trait::async_trait;
 use bytes::Bytes;
 use cluster::backup::location::Location;
-use cluster::backup::recovery_key::{Recipient, STORE_KEY};
-use cluster::backup::sealed;
+use cluster::backup::recovery_key::{Recipient, SERVICE_FILE, STORE_KEY};
 use cluster::backup::series::Series;
+use cluster::backup::{sealed, uncollected_key};
 use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::clients::backups::{
     BACKUP_STATUS_PATH, BackupStatus, RECOVERY_KEY_PATH, SNAPSHOT_PATH, SnapshotStarted,
 };
+use cluster::files;
 use cluster::flags::backup::BackupArgs;
 use component_base::{Backoff, BlockingQueue, Impact, Job, Task, Tasks};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -33,6 +34,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const PUBLISH_RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 const JOB: Job =
     Job::new("backups", Impact::Warning, "check that --backup-dir responds, is writable and has free space");
+const KEY_JOB: Job =
+    Job::new("recovery-key", Impact::Warning, "check that the master's directory is writable");
+/// The interval at which a recovery key that awaits its operator is looked for.
+const KEY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without progress after which a backup to a directory is reported as stalled.
 const LOCAL_STALL_TIME: Duration = Duration::from_secs(15);
 /// The same for S3, where one part can take minutes on a slow link.
@@ -51,6 +56,8 @@ pub(crate) struct Backups {
     store: Client,
     pki: PathBuf,
     pki_files: BlockingQueue,
+    /// The file that remembers an uncollected recovery key.
+    key_marker: PathBuf,
     series: Series,
     interval: Duration,
     /// Whether all masters write to the same place, so that only the leader lease holder does.
@@ -70,6 +77,7 @@ impl Backups {
             store: store.client(),
             pki: config.pki.clone(),
             pki_files: cluster::pki::access_queue(&config.pki),
+            key_marker: config.dir.join("uncollected-recovery-key.json"),
             is_shared: cluster_dir.cluster().exists() || matches!(dir, Location::S3 { .. }),
             series: Series { dir, cluster: config.cluster_id.clone(), keep: args.backup_retention.into() },
             // A rehearsal's backups would pass for the newest ones of the original cluster.
@@ -90,7 +98,27 @@ impl Backups {
 
     /// Starts the job that publishes the first recovery key, and then takes backups when they are due.
     pub(crate) fn start(self: Arc<Self>, tasks: &Tasks) -> io::Result<()> {
+        let backups = self.clone();
+        tasks.spawn_isolated(KEY_JOB, move |task| backups.clone().watch_recovery_key(task))?;
         tasks.spawn_isolated(JOB, move |task| self.clone().run(task))
+    }
+
+    /// Reports the recovery key that this master has left in memory, until it is collected or lost.
+    async fn watch_recovery_key(self: Arc<Self>, task: Task) {
+        loop {
+            let observed =
+                files::read_to_string(Path::new("/proc/sys/kernel/random/boot_id")).and_then(|boot| {
+                    uncollected_key::observe(Path::new(SERVICE_FILE), &self.key_marker, boot.trim())
+                });
+            if let Some(key) = task.report(observed) {
+                let is_waiting = key.as_ref().is_some_and(|key| !key.lost);
+                self.status.send_modify(|status| status.uncollected_key = key);
+                if !is_waiting {
+                    return task.finish();
+                }
+            }
+            tokio::time::sleep(KEY_INTERVAL).await;
+        }
     }
 
     async fn run(self: Arc<Self>, task: Task) {

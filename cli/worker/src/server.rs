@@ -142,6 +142,12 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     };
     kubelet_config.shutdown = shutdown.clone();
     let proxy_config = proxy_config(args, &name, ip, &response)?;
+    kubelet_config.checks = Some(kubelet::config::ChecksConfig {
+        netns: args.netns.clone(),
+        pod_cidr: proxy_config.pod_cidr,
+        api_service: if proxy_config.replaced.services { None } else { proxy_config.service_cidr.nth(1) },
+        has_dns: !proxy_config.replaced.dns,
+    });
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let has_policies = args.switches.apply(response.components.clone()).has(Component::NetworkPolicy);
     if let (PodNetwork::Bridge { bridge, .. }, true) = (kubelet_config.pod_network.clone(), has_policies) {

@@ -6,6 +6,7 @@ mod certs;
 mod check;
 mod completion;
 mod controllers;
+mod doctor;
 mod down;
 mod drill;
 mod examples;
@@ -42,6 +43,7 @@ pub(crate) enum Command {
     Up(up::Up),
     Down(down::Down),
     Status(status::Status),
+    Doctor(doctor::Doctor),
     Master(Box<master::MasterArgs>),
     #[command(hide = true)]
     Controllers(controllers::Controllers),
@@ -83,6 +85,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Up(up) => up::run(&up)?,
         Command::Down(down) => down::run(&down)?,
         Command::Status(status) => return status::run(&status),
+        Command::Doctor(options) => return doctor::run(&options),
         Command::Master(master) => master::run(&master)?,
         Command::Controllers(command) => controllers::run(&command)?,
         Command::Member(command) => member::run(&command)?,

@@ -43,6 +43,7 @@ fn main() -> ExitCode {
         // The HTTP client would log each error that these commands report themselves.
         Command::Client(_)
         | Command::Status(_)
+        | Command::Doctor(_)
         | Command::Member(_)
         | Command::Token(_)
         | Command::Certs(_)

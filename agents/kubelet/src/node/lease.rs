@@ -24,7 +24,10 @@ pub(crate) async fn run(node: Arc<NodeContext>, client: kube::Client, task: Task
     let mut backoff = RETRY;
     loop {
         cached = task.report(renew(&api, &node, cached).await);
-        if cached.is_some() {
+        if let Some(lease) = &cached {
+            if let Some(detector) = &node.problem_detector {
+                detector.record_renewal(lease);
+            }
             backoff.reset();
             tokio::time::sleep(node.config.lease_renew_interval).await;
         } else {

@@ -48,6 +48,7 @@ pub(crate) fn object(
         images: Vec::new(),
         pressures: BTreeSet::new(),
         is_shutting_down: false,
+        problems: Vec::new(),
     };
     let mut annotations = BTreeMap::new();
     if config.has_local_path {
@@ -85,6 +86,8 @@ pub(crate) struct NodeObservation {
     /// Active pressure conditions.
     pub(crate) pressures: BTreeSet<Pressure>,
     pub(crate) is_shutting_down: bool,
+    /// The conditions of the continuous checks.
+    pub(crate) problems: Vec<problem_detector::Condition>,
 }
 
 /// Builds the current status. Unchanged conditions keep their transition times from `old`.
@@ -217,7 +220,7 @@ fn conditions(seen: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<N
         let (reason, message) = if is_bad { bad } else { good };
         condition(pressure.condition(), if is_bad { "True" } else { "False" }, reason, message.to_owned())
     };
-    vec![
+    let mut all = vec![
         pressure(
             Pressure::Memory,
             ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
@@ -233,8 +236,14 @@ fn conditions(seen: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<N
             ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
             ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
         ),
-        ready,
-    ]
+    ];
+    for found in &seen.problems {
+        let status = if found.is_problem { "True" } else { "False" };
+        all.push(condition(found.kind, status, &found.reason, found.message.clone()));
+    }
+    // Scripts take the last condition for this one.
+    all.push(ready);
+    all
 }
 
 fn image_list(images: &[cri::Image]) -> Vec<ContainerImage> {

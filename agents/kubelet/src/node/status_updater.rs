@@ -57,14 +57,15 @@ pub(crate) async fn run(
         };
         let now = Timestamp::now();
         images = node.cri.images().await.unwrap_or(images);
+        let old =
+            written.as_ref().map(|(status, _)| status.clone()).or(known.status.clone()).unwrap_or_default();
         let seen = status::NodeObservation {
             readiness: runtime.record(node.cri.ready().await, Instant::now()),
             images: images.clone(),
             pressures: eviction.pressures(),
             is_shutting_down: eviction.shutdown().is_some(),
+            problems: node.problem_detector.iter().flat_map(|detector| detector.conditions(&old)).collect(),
         };
-        let old =
-            written.as_ref().map(|(status, _)| status.clone()).or(known.status.clone()).unwrap_or_default();
         let mut status = status::status(&node.config, &machine, allocatable, &seen, &old, now);
         let published = node.nodes.get(&ObjectKey::new("", &node.config.node_name));
         let published = published.and_then(|node| node.status.clone()).unwrap_or_default();

@@ -23,7 +23,7 @@ const RECIPIENT_PREFIX: &str = "age";
 /// Release 0.2.0 printed the same key as this and 64 hexadecimal digits.
 const HEX_PREFIX: &str = "xebec-recovery-";
 /// Where a service leaves the key. It is in memory, so it is on no disk and in no backup.
-const SERVICE_FILE: &str = "/run/xebec/recovery-key";
+pub const SERVICE_FILE: &str = "/run/xebec/recovery-key";
 
 /// Gives the new cluster with the PKI directory `pki` its recovery key, which the caller must show.
 pub fn create(pki: &Path) -> Result<RecoveryKey> {

@@ -26,6 +26,8 @@ use crate::pki::x509;
 use crate::succession::{self, Announcement};
 
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// Lets a Node have 32 KiB, with its list of images, within [`RESPONSE_BYTES_MAX`].
+const NODES_PER_PAGE: usize = 250;
 const POLL: Duration = Duration::from_millis(50);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than a master waits for a write and a read, so that its own error arrives.
@@ -253,10 +255,20 @@ impl Admin {
 
     /// Lists all Nodes through the master at `url`.
     pub async fn nodes(&self, url: &str) -> Result<Vec<Value>> {
-        let (status, body) = self.send(get(&url.parse()?, "/api/v1/nodes")?).await?;
-        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        ensure!(status.is_success(), "failed to list nodes: {}", body["message"]);
-        Ok(body["items"].as_array().cloned().unwrap_or_default())
+        let (mut nodes, mut token) = (Vec::new(), String::new());
+        loop {
+            let path = format!("/api/v1/nodes?limit={NODES_PER_PAGE}&continue={token}");
+            let (status, body) = self.send(get(&url.parse()?, &path)?).await?;
+            let mut page: Value = serde_json::from_slice(&body).unwrap_or_default();
+            ensure!(status.is_success(), "failed to list nodes: {}", page["message"]);
+            if let Some(items) = page.get_mut("items").and_then(Value::as_array_mut) {
+                nodes.append(items);
+            }
+            match page["metadata"]["continue"].as_str() {
+                None | Some("") => return Ok(nodes),
+                Some(next) => token = client::path_segment(next).to_string(),
+            }
+        }
     }
 
     /// Returns true if the Node exists and is Ready.

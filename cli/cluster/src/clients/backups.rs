@@ -13,6 +13,7 @@ use serde_json::Value;
 use store::LogIndex;
 
 use crate::backup::recovery_key::Recipient;
+use crate::backup::uncollected_key::UncollectedKey;
 
 const JSON: &str = "application/json";
 /// Long enough for the largest store over a slow link.
@@ -41,6 +42,9 @@ pub struct BackupStatus {
     pub recovery_key: Option<String>,
     /// The newest backup that this master knows of.
     pub newest: Option<String>,
+    /// A recovery key that this master has left for its operator in vain. It may have been replaced since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncollected_key: Option<UncollectedKey>,
 }
 
 fn post<'a>(api: &'a Api, path: &'a str, accept: &'a str, body: String) -> LocalBoxFuture<'a, Result<Bytes>> {

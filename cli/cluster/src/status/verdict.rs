@@ -2,7 +2,11 @@
 
 use component_base::Impact;
 
-use crate::status::{MasterReport, Report, STANDBY, UNREACHABLE};
+use crate::backup::recovery_key::SERVICE_FILE;
+use crate::status::{MasterReport, Node, Report, STANDBY, UNREACHABLE};
+
+/// The lines about nodes that a report spells out. One fault can affect thousands.
+const NODE_LINES_MAX: usize = 20;
 
 /// The health of a cluster. The discriminant is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,12 +54,11 @@ pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
     if report.nodes.is_none() {
         reasons.push("the nodes could not be listed".to_owned());
     }
-    let unready = report.nodes.iter().flatten().filter(|node| !node.ready);
-    reasons.extend(unready.map(|node| format!("node {} is not ready", node.name)));
+    reasons.extend(abridge(report.nodes.iter().flatten().flat_map(node_problems).collect()));
     (if reasons.is_empty() { Verdict::Healthy } else { Verdict::Degraded }, reasons)
 }
 
-/// Returns advice about election timeouts, backups and versions. None of it affects whether the cluster serves, so
+/// Returns advice about election timeouts, backups, keys, certificates and versions. None of it affects whether the cluster serves, so
 /// it does not change the verdict.
 pub fn warnings(report: &Report) -> Vec<String> {
     let members = &report.members;
@@ -67,11 +70,64 @@ pub fn warnings(report: &Report) -> Vec<String> {
             "backups fail without a recovery key; run `xebec snapshot new-recovery-key` once".to_owned(),
         );
     }
+    warnings.extend(members.iter().filter_map(recovery_key_warning));
+    warnings.extend(members.iter().filter_map(certificate_warning));
+    let nodes = report.nodes.iter().flatten().filter(|node| node.ready);
+    let lines = nodes.flat_map(|node| node.warnings.iter().map(|line| format!("node {}: {line}", node.name)));
+    warnings.extend(abridge(lines.collect()));
     let mut versions = members.iter().filter_map(|member| member.version.as_ref());
     if versions.next().is_some_and(|first| versions.any(|other| other != first)) {
         warnings.push("the masters run different versions; finish the upgrade or roll it back".to_owned());
     }
     warnings
+}
+
+fn node_problems(node: &Node) -> Vec<String> {
+    let name = &node.name;
+    if node.ready {
+        return node.problems.iter().map(|problem| format!("node {name} has {problem}")).collect();
+    }
+    // Its other conditions may be outdated.
+    let error = node.error.as_deref().unwrap_or("it has not reported yet").trim_end_matches('.');
+    vec![format!("node {name} is not ready: {error}; run `xebec doctor` on it")]
+}
+
+fn abridge(mut lines: Vec<String>) -> Vec<String> {
+    if lines.len() > NODE_LINES_MAX {
+        let more = lines.split_off(NODE_LINES_MAX).len();
+        lines.push(format!("and {more} more about nodes, which `xebec status -o json` lists under `nodes`"));
+    }
+    lines
+}
+
+fn recovery_key_warning(member: &MasterReport) -> Option<String> {
+    let (name, backups) = (&member.name, member.backups.as_ref()?);
+    // A key that has been replaced no longer matters.
+    let key =
+        backups.uncollected_key.as_ref().filter(|key| backups.recovery_key.as_ref() == Some(&key.id))?;
+    Some(if key.lost {
+        format!(
+            "nobody collected the recovery key before {name} rebooted, so backups cannot be restored onto new hosts; \
+             unless you have a copy, run `xebec snapshot new-recovery-key`"
+        )
+    } else {
+        format!(
+            "nobody has collected the recovery key, which a reboot destroys; copy {SERVICE_FILE} from {name} to a safe \
+             place, and delete it"
+        )
+    })
+}
+
+/// Names the certificate of a master that expires first, among those with a problem.
+fn certificate_warning(member: &MasterReport) -> Option<String> {
+    let first = member.certificates.iter().min_by_key(|certificate| certificate.expires)?;
+    let until = first.expires.map(|end| format!(", valid until {}", end.strftime("%F"))).unwrap_or_default();
+    let others = match member.certificates.len() - 1 {
+        0 => String::new(),
+        count => format!("; `xebec certs check` lists {count} more"),
+    };
+    let (path, problem) = (first.path.display(), first.problem.as_ref()?);
+    Some(format!("certificate {path} of {}{until}: {problem}{others}", member.name))
 }
 
 /// Reports a fixed election timeout that is too short. Any other follows the latency by itself.
@@ -124,14 +180,14 @@ mod tests {
 
     use super::*;
     use crate::clients::backups::BackupStatus;
-    use crate::status::{Lease, Node};
+    use crate::status::Lease;
 
     fn master(name: &str, role: &str) -> MasterReport {
         MasterReport { name: name.to_owned(), role: role.to_owned(), ready: true, ..MasterReport::default() }
     }
 
     fn node(ready: bool) -> Option<Vec<Node>> {
-        Some(vec![Node { name: "n".to_owned(), ready, version: None }])
+        Some(vec![Node { name: "n".to_owned(), ready, ..Node::default() }])
     }
 
     fn failing_task(name: &str, impact: Impact) -> health::Report {
@@ -177,6 +233,18 @@ mod tests {
         check(|report| report.disagreements.push("b is stuck".to_owned()), "b is stuck");
         check(|report| report.leader_lease = None, "no reachable master holds");
         check(|report| report.nodes = node(false), "node n is not ready");
+        check(
+            |report| {
+                report
+                    .nodes
+                    .iter_mut()
+                    .flatten()
+                    .for_each(|node| node.problems.push("DiskProblem".to_owned()))
+            },
+            "node n has DiskProblem",
+        );
+        let crowd = Report { nodes: Some(vec![Node::default(); 5000]), ..healthy.clone() };
+        assert_eq!(judge(&crowd).1.len(), NODE_LINES_MAX + 1);
         check(|report| report.nodes = None, "the nodes could not be listed");
         // Just after the quorum is lost, masters still report readiness and a lease.
         let (verdict, reasons) = judge(&Report { quorum: false, ..healthy });

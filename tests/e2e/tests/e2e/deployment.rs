@@ -337,8 +337,17 @@ fn sole_master_changes() -> Result<()> {
     write_own_ca(&host.path("lib/cluster"), "first")?;
     host.start("env JOURNAL_STREAM=$(stat -c %d:%i log) xebec master")?;
     let key = fs::read_to_string(SERVICE_RECOVERY_KEY)?;
+    let warns_of_key = |expected: bool| {
+        eventually(&format!("the status warns of the recovery key: {expected}"), READY, || {
+            let status = host.run("xebec status")?.ok()?;
+            ensure!(status.contains("nobody has collected the recovery key") == expected, "{status}");
+            Ok(())
+        })
+    };
+    warns_of_key(true)?;
     fs::remove_file(SERVICE_RECOVERY_KEY)?;
     let _ = fs::remove_dir("/run/xebec");
+    warns_of_key(false)?;
     ensure!(key.contains("AGE-SECRET-KEY-1"), "{key}");
     let kubectl = Kubectl::new("1.36", &host.path("lib/admin.kubeconfig"))?;
     eventually("the master serves", READY, || kubectl.create_config_map("kept"))?;
@@ -364,6 +373,8 @@ fn sole_master_changes() -> Result<()> {
     fs::copy(host.path("lib/master/peer.crt"), host.path("lib/master/etcd.crt"))?;
     let check = host.run("xebec certs check")?;
     ensure!(check.code == 1 && check.out.contains("not signed by its CA"), "{check:?}");
+    let status = host.run("xebec status")?;
+    ensure!(status.out.contains("etcd.crt of a") && status.out.contains("certs rotate"), "{status:?}");
 
     host.kill()?;
     ensure!(

@@ -12,6 +12,7 @@ mod controllers;
 mod csi;
 mod deployment;
 mod disaster;
+mod doctor;
 mod drills;
 mod ecosystem;
 mod etcdctl;
@@ -59,6 +60,7 @@ fn main() -> ExitCode {
         Group::new(containers::SCENARIOS),
         Group::new(applications::SCENARIOS),
         Group::new(networking::SCENARIOS),
+        Group::new(doctor::SCENARIOS),
         Group::new(csi::SCENARIOS),
         Group::new(stress::SCENARIOS),
         Group::new(examples::SCENARIOS),
@@ -93,6 +95,7 @@ fn main() -> ExitCode {
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
+        Group::new(doctor::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

@@ -1,4 +1,4 @@
-//! A readiness probe for cluster DNS.
+//! A probe of cluster DNS.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
@@ -7,14 +7,13 @@ use anyhow::{Context, Result, ensure};
 use network::Namespace;
 use tokio::net::UdpSocket;
 
-const TIMEOUT: Duration = Duration::from_millis(300);
 const HEADER_BYTES: usize = 12;
 
-/// Sends one A query for `name` to `server` from inside a node's network namespace. Succeeds if the response
+/// Sends one A query for `name` to `server` from inside a network namespace. Succeeds if the response
 /// has at least one record.
-pub(crate) async fn query(node: &Namespace, server: Ipv4Addr, name: &str) -> Result<()> {
+pub async fn query(namespace: &Namespace, server: Ipv4Addr, name: &str, timeout: Duration) -> Result<()> {
     // A socket stays in the namespace in which it was created.
-    let socket = node.run(|| std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
+    let socket = namespace.run(|| std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
     socket.connect(SocketAddrV4::new(server, 53)).await?;
@@ -22,7 +21,7 @@ pub(crate) async fn query(node: &Namespace, server: Ipv4Addr, name: &str) -> Res
     socket.send(&encode_query(id, name)).await?;
     let mut response = [0; 512];
     let received =
-        tokio::time::timeout(TIMEOUT, socket.recv(&mut response)).await.context("DNS query timed out")??;
+        tokio::time::timeout(timeout, socket.recv(&mut response)).await.context("DNS query timed out")??;
     check_response(id, &response[..received])
 }
 
