@@ -26,7 +26,8 @@ use tokio::time::{sleep, timeout};
 use crate::host;
 use crate::report::Section;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// A TLS handshake between two loaded hosts can take seconds.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The other nodes that are probed, all at once.
 const PEERS_MAX: usize = 50;
