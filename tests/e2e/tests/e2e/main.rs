@@ -12,6 +12,7 @@ mod controllers;
 mod csi;
 mod deployment;
 mod disaster;
+mod doctor;
 mod drills;
 mod ecosystem;
 mod etcdctl;
@@ -60,6 +61,7 @@ fn main() -> ExitCode {
         Group::new(containers::SCENARIOS),
         Group::new(applications::SCENARIOS),
         Group::new(networking::SCENARIOS),
+        Group::new(doctor::SCENARIOS),
         Group::new(csi::SCENARIOS),
         Group::new(stress::SCENARIOS),
         Group::new(examples::SCENARIOS),
@@ -97,6 +99,7 @@ fn main() -> ExitCode {
         Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
+        Group::new(doctor::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
