@@ -36,6 +36,8 @@ pub struct KubeletConfig {
     pub provider_id: Option<String>,
     /// The node's pod CIDR. If `None`, the kubelet waits for the Node's `spec.podCIDR`.
     pub pod_cidr: Option<Subnet>,
+    /// The CIDR that contains every node's pod CIDR. Nothing outside it is routed to another node.
+    pub cluster_cidr: Subnet,
     /// ClusterIP of the cluster DNS Service.
     pub cluster_dns: Ipv4Addr,
     /// Cluster DNS domain, such as `cluster.local`.
@@ -173,6 +175,8 @@ impl KubeletConfig {
             node_name: node_name.into(),
             node_ip,
             link_subnet: None,
+            cluster_cidr: Subnet::new(Ipv4Addr::UNSPECIFIED, 0)
+                .expect("invariant: 0 is a valid prefix length"),
             node_labels: BTreeMap::new(),
             node_taints: Vec::new(),
             has_external_cloud_provider: false,

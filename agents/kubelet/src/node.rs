@@ -3,6 +3,7 @@
 pub(crate) mod lease;
 pub(crate) mod machine;
 pub(crate) mod network;
+mod routes;
 mod runtime_health;
 pub(crate) mod status;
 pub(crate) mod status_updater;

@@ -18,6 +18,7 @@ pub mod arp;
 pub mod cni;
 pub mod links;
 pub mod namespace;
+pub mod netlink;
 pub mod nft;
 pub mod overlay;
 pub mod subnet;
@@ -25,4 +26,5 @@ pub mod sysctl;
 
 pub use links::{Address, Link, LinkError, Links, Route};
 pub use namespace::{Namespace, NamespaceError};
+pub use netlink::NetworkChanges;
 pub use subnet::{Subnet, SubnetError};

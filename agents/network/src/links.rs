@@ -70,7 +70,7 @@ pub struct Route {
 }
 
 /// The routing protocol number that identifies routes created by Xebec.
-const ROUTE_PROTOCOL: u8 = 121;
+pub(crate) const ROUTE_PROTOCOL: u8 = 121;
 
 /// An error from a link, address or route operation.
 #[derive(Debug, thiserror::Error)]

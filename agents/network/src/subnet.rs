@@ -43,6 +43,16 @@ impl Subnet {
         self.0.network()
     }
 
+    /// Returns the last address of the network.
+    pub fn last(&self) -> Ipv4Addr {
+        self.0.broadcast()
+    }
+
+    /// Returns whether the network contains all addresses of `other`.
+    pub fn covers(&self, other: Subnet) -> bool {
+        self.0.contains(&other.0)
+    }
+
     /// Returns whether the network contains `address`.
     pub fn contains(&self, address: Ipv4Addr) -> bool {
         self.0.contains(&address)

@@ -1,6 +1,7 @@
 //! Proxy configuration, validated by the CLI. The upstream counterpart is `KubeProxyConfiguration`.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::path::PathBuf;
 
 use network::Subnet;
 
@@ -22,9 +23,12 @@ pub struct ProxyConfig {
     /// The link-local address, such as 169.254.20.10, that the proxy assigns to the loopback interface and
     /// serves DNS on.
     pub dns_listen: Ipv4Addr,
-    /// Upstream resolvers for names outside the cluster domain. If empty, the node's `/etc/resolv.conf` is
-    /// used.
+    /// Upstream resolvers for names outside the cluster domain. If empty, those in `resolv_conf` are used.
     pub upstream_dns: Vec<SocketAddr>,
+    /// The file with the upstream resolvers, which is read again as it changes. `None` uses the node's.
+    pub resolv_conf: Option<PathBuf>,
+    /// The addresses at which the node has been told to find the masters. No Service can capture them.
+    pub api_servers: Vec<SocketAddrV4>,
     /// The duties that other programs perform instead.
     pub replaced: Replaced,
 }

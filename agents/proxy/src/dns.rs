@@ -10,7 +10,6 @@ mod tests;
 mod zone;
 
 pub(crate) use address::remove_from_loopback;
-pub use forward::nameservers;
 pub(crate) use forward::{Forwarder, upstreams};
 pub(crate) use records::service_records;
 pub(crate) use server::{Dns, Listeners};

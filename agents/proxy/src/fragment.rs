@@ -1,12 +1,19 @@
 //! The inputs and the output of planning the rules for one object.
 
-use std::net::Ipv4Addr;
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
-use network::Subnet;
+use network::{Subnet, overlay};
 
 use crate::config::ProxyConfig;
-use crate::ruleset::{Chain, ChainName, Element, Hook, Rule, Verdict};
+use crate::ruleset::{Chain, ChainName, Element, Frontend, Hook, Protocol, Rule, Verdict};
+
+const KUBELET_PORT: u16 = 10250;
+/// The port on which the proxy responds to load balancers.
+const HEALTH_PORT: u16 = 10256;
+/// The ports of a master's etcd API and of its Raft peers.
+const STORE_PORTS: [u16; 2] = [2379, 2380];
 
 /// The node-specific inputs of planning.
 #[derive(Clone, Debug)]
@@ -19,6 +26,41 @@ pub struct NodeContext {
     pub bridged_pods: Option<Subnet>,
     /// The node's zone, if it has one.
     pub zone: Option<String>,
+    /// The addresses on the node's links.
+    pub host_addresses: BTreeSet<Ipv4Addr>,
+    /// The configured API servers and the endpoints of the `kubernetes` Service.
+    pub api_servers: BTreeSet<SocketAddrV4>,
+}
+
+impl NodeContext {
+    /// Creates the context of a node about which only `config` is known.
+    pub fn new(config: ProxyConfig) -> NodeContext {
+        NodeContext {
+            bridged_pods: None,
+            zone: None,
+            host_addresses: BTreeSet::from([config.node_ip]),
+            api_servers: config.api_servers.iter().copied().collect(),
+            config,
+        }
+    }
+
+    /// Returns whether the cluster itself listens at `frontend`, so that no Service or host port may capture it.
+    pub(crate) fn is_cluster_port(&self, frontend: Frontend) -> bool {
+        let Frontend { address, protocol, port } = frontend;
+        let is_master = |server: &SocketAddrV4| {
+            *server.ip() == address && (server.port() == port || STORE_PORTS.contains(&port))
+        };
+        match protocol {
+            // Other nodes' addresses are not known here, and would be their own claims.
+            Protocol::Udp => port == overlay::PORT,
+            Protocol::Tcp => {
+                port == KUBELET_PORT
+                    || (port == HEALTH_PORT && address == self.config.node_ip)
+                    || self.api_servers.iter().any(is_master)
+            }
+            Protocol::Sctp => false,
+        }
+    }
 }
 
 /// The chains, sets and map elements contributed by one object. On conflict, the fragment assembled first

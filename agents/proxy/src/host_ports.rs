@@ -1,5 +1,7 @@
 //! DNAT rules for the host ports of local pods. Upstream delegates this to the `portmap` CNI plugin.
 
+use std::net::Ipv4Addr;
+
 use client::k8s_openapi::api::core::v1::Pod;
 
 use crate::fragment::{Fragment, NodeContext, single};
@@ -29,9 +31,13 @@ pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
         };
         let host = match port.host_ip.as_deref() {
             None | Some("" | "0.0.0.0") => Some(context.config.node_ip),
-            Some(text) => text.parse().ok().filter(|host| !context.config.is_cluster_address(*host)),
+            Some(text) => text.parse().ok().filter(|host| is_host_address(*host, context)),
         };
         let Some(host) = host else { continue };
+        let frontend = Frontend { address: host, protocol, port: host_port };
+        if context.is_cluster_port(frontend) {
+            continue;
+        }
         let own = Match::Source(single(context.config.node_ip));
         let from = if host.is_loopback() { vec![own] } else { Vec::new() };
         let name: ChainName = format!("host-port/{host}/{protocol}/{host_port}").into();
@@ -45,8 +51,15 @@ pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
                 Rule { matches: from, action: Action::Dnat(address, container_port) },
             ],
         );
-        let frontend = Frontend { address: host, protocol, port: host_port };
         fragment.elements.push((Element::Service(frontend), Verdict::Goto(name)));
     }
     fragment
+}
+
+/// Returns whether a pod may name `address` as its `hostIP`. With any other, it would capture what this node and its
+/// pods send to another host.
+fn is_host_address(address: Ipv4Addr, context: &NodeContext) -> bool {
+    let config = &context.config;
+    let is_own = address.is_loopback() || context.host_addresses.contains(&address);
+    is_own && !config.is_cluster_address(address) && address != config.dns_listen
 }

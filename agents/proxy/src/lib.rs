@@ -6,6 +6,7 @@
 //!   rulesets is applied as one atomic batch whose size is proportional to the change.
 //! - Service rules live in the table `ip xebec`, and [`policy`] rules in `xebec-policy`. Each is replaced
 //!   atomically at startup. The rules remain after the proxy exits and apply until its successor has synced.
+//! - A table that another program changes or deletes is replaced as soon as the kernel reports it.
 //! - DNS returns NXDOMAIN only after the informers have synced.
 //!
 //! # Non-goals
@@ -17,6 +18,7 @@ pub mod config;
 mod conntrack;
 mod dns;
 mod error;
+pub mod firewall;
 mod fragment;
 mod host_ports;
 mod load_balancer;
@@ -32,6 +34,5 @@ mod service_rules;
 mod sync;
 
 pub use config::{ProxyConfig, Replaced};
-pub use dns::nameservers;
 pub use error::ProxyError;
 pub use sync::{run, teardown};

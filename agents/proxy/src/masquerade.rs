@@ -1,17 +1,29 @@
 //! Masquerading (SNAT) of a host-local network, in a separate table. `xebec up` uses it to give its workers
 //! outbound connectivity.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use network::Subnet;
+use network::netlink::Seen;
 
 use crate::error::ProxyError;
-use crate::nft::Table;
+use crate::nft::{Table, Watch};
 use crate::ruleset::{Action, Chain, ChainName, Hook, Match, Rule, Ruleset};
 
 /// Masquerades traffic that leaves `source`, except to the `excluded` CIDRs, which have a route back.
 pub fn install(table: &str, source: Subnet, excluded: &[Subnet]) -> Result<(), ProxyError> {
     Ok(Table::plain(table)?.replace(&ruleset(source, excluded))?)
+}
+
+/// Like [`install`], and installs the rules again whenever another program changes them.
+pub async fn maintain(table: &str, source: Subnet, excluded: &[Subnet]) -> Result<Infallible, ProxyError> {
+    let table = Table::plain(table)?;
+    let watch = Watch::of(&[&table])?;
+    loop {
+        table.replace(&ruleset(source, excluded))?;
+        while watch.next().await == Seen::Overrun && table.is_intact()? {}
+    }
 }
 
 /// Deletes the table. Succeeds if it does not exist.

@@ -3,6 +3,7 @@
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use network::netlink::{HEADER_BYTES, Message, bind_any, messages};
 use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendmsg, setsockopt,
@@ -13,16 +14,17 @@ use nix::sys::socket::{
 const RECEIVE_BYTES: usize = 128 * 1024;
 /// Extra send buffer space. The whole batch must fit into the socket's send buffer.
 const SEND_SLACK_BYTES: usize = 1024 * 1024;
-const HEADER_BYTES: usize = 16;
 
 pub(crate) struct Socket {
     file: OwnedFd,
+    /// Identifies the notifications that this socket's requests cause.
+    pub(crate) port: u32,
 }
 
 impl Socket {
     pub(crate) fn open(protocol: SockProtocol) -> io::Result<Socket> {
         let file = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-        Ok(Socket { file })
+        Ok(Socket { port: bind_any(&file, 0)?, file })
     }
 
     /// Sends all pages in one `sendmsg` call, because the kernel silently discards a batch that is split
@@ -44,7 +46,7 @@ impl Socket {
             match recv(self.file.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
                 Ok(length) => {
                     for message in messages(&buffer[..length]) {
-                        if let Some(code) = message.error_code() {
+                        if let Some(code) = error_code(&message) {
                             first.get_or_insert_with(|| io::Error::from_raw_os_error(code));
                         }
                     }
@@ -70,7 +72,7 @@ impl Socket {
                 match i32::from(message.kind) {
                     libc::NLMSG_DONE => return Ok(()),
                     libc::NLMSG_ERROR => {
-                        return message.error_code().map_or(Ok(()), |c| Err(io::Error::from_raw_os_error(c)));
+                        return error_code(&message).map_or(Ok(()), |c| Err(io::Error::from_raw_os_error(c)));
                     }
                     _ => each(message.body),
                 }
@@ -79,30 +81,10 @@ impl Socket {
     }
 }
 
-/// One netlink message.
-struct Message<'a> {
-    kind: u16,
-    body: &'a [u8],
-}
-
-impl Message<'_> {
-    /// Returns the errno of an error message, or `None` for an acknowledgment or any other message.
-    fn error_code(&self) -> Option<i32> {
-        let code = i32::from_ne_bytes(self.body.get(..4)?.try_into().ok()?);
-        (i32::from(self.kind) == libc::NLMSG_ERROR && code != 0).then_some(-code)
-    }
-}
-
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
-    std::iter::from_fn(move || {
-        let header = bytes.get(..HEADER_BYTES)?;
-        let length = u32::from_ne_bytes(header.get(..4)?.try_into().ok()?);
-        let length = usize::try_from(length).ok().filter(|length| *length >= HEADER_BYTES)?;
-        let kind = u16::from_ne_bytes(header.get(4..6)?.try_into().ok()?);
-        let body = bytes.get(HEADER_BYTES..length)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some(Message { kind, body })
-    })
+/// Returns the errno of an error message, or `None` for an acknowledgment or any other message.
+fn error_code(message: &Message<'_>) -> Option<i32> {
+    let code = i32::from_ne_bytes(message.body.get(..4)?.try_into().ok()?);
+    (i32::from(message.kind) == libc::NLMSG_ERROR && code != 0).then_some(-code)
 }
 
 /// Builds a request from a netlink header, the four-byte protocol header `head` (which starts with the

@@ -2,18 +2,25 @@
 
 mod batch;
 mod expressions;
+mod monitor;
 mod raw;
 
-use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, io};
 
+use network::netlink::Seen;
 use nftnl::{FinalizedBatch, ProtoFamily};
 use nix::sys::socket::SockProtocol;
 
 use crate::netlink::{Socket, attribute, request};
 use crate::ruleset::{Change, Map, Ruleset, diff};
+pub(crate) use monitor::{Edit, Monitor};
 
 /// The name of the tables that enforce NetworkPolicies.
 const POLICY_TABLE: &str = "xebec-policy";
+/// The largest batch that is sent while this process listens for changes. It has a few thousand objects.
+const MONITORED_BYTES_MAX: usize = 256 * 1024;
 
 /// An error from an nftables operation.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +40,8 @@ pub struct Table {
     name: String,
     /// The verdict maps that the table contains.
     maps: &'static [Map],
+    /// The kernel's number of the table after the last rebuild.
+    handle: AtomicU64,
 }
 
 impl Table {
@@ -54,7 +63,13 @@ impl Table {
 
     fn with(name: &str, maps: &'static [Map]) -> Result<Table, NftError> {
         let socket = Socket::open(SockProtocol::NetlinkNetFilter).map_err(NftError::Socket)?;
-        Ok(Table { socket, family: ProtoFamily::Ipv4, name: name.to_owned(), maps })
+        Ok(Table {
+            socket,
+            family: ProtoFamily::Ipv4,
+            name: name.to_owned(),
+            maps,
+            handle: AtomicU64::new(0),
+        })
     }
 
     /// Atomically replaces the contents of the table: every packet sees either the old or the new rules.
@@ -64,7 +79,9 @@ impl Table {
 
     /// Atomically empties the table and applies `changes`.
     pub(crate) fn rebuild(&self, changes: &[Change]) -> Result<(), NftError> {
-        self.send(&batch::rebuild(self.family, &self.name, self.maps, changes))
+        self.send(&batch::rebuild(self.family, &self.name, self.maps, changes))?;
+        self.handle.store(self.current_handle()?.unwrap_or(0), Ordering::Relaxed);
+        Ok(())
     }
 
     /// Applies `changes` atomically.
@@ -82,22 +99,115 @@ impl Table {
 
     /// Returns whether the table exists. It disappears if someone runs `nft flush ruleset`.
     pub fn is_present(&self) -> Result<bool, NftError> {
-        /// NFTA_TABLE_NAME.
-        const NAME: u16 = 1;
-        let kind = (libc::NFNL_SUBSYS_NFTABLES << 8) | libc::NFT_MSG_GETTABLE;
-        let flags = libc::NLM_F_REQUEST | libc::NLM_F_DUMP;
-        let mut found = false;
-        let all = request(kind as u16, flags, [self.family as u8, 0, 0, 0], &[]);
-        let dump_result = self.socket.dump(&all, |body| {
-            let name = body.get(4..).and_then(|attributes| attribute(attributes, NAME));
-            found |= name.and_then(|name| name.strip_suffix(&[0])) == Some(self.name.as_bytes());
-        });
-        dump_result.map_err(NftError::Socket)?;
+        Ok(self.current_handle()?.is_some())
+    }
+
+    /// Returns whether the table is still the one that was last rebuilt through `self`, and not a saved copy that a
+    /// firewall has loaded after a flush.
+    pub(crate) fn is_intact(&self) -> Result<bool, NftError> {
+        Ok(self.current_handle()? == Some(self.handle.load(Ordering::Relaxed)))
+    }
+
+    /// Returns the number that the kernel gave the table when it was created.
+    fn current_handle(&self) -> Result<Option<u64>, NftError> {
+        /// NFTA_TABLE_HANDLE.
+        const HANDLE: u16 = 4;
+        let mut found = None;
+        dump_tables(&self.socket, self.family, |name, attributes| {
+            if name == self.name {
+                let handle = attribute(attributes, HANDLE).and_then(|bytes| bytes.try_into().ok());
+                found = Some(handle.map_or(0, u64::from_be_bytes));
+            }
+        })?;
         Ok(found)
     }
 
     fn send(&self, batch: &FinalizedBatch) -> Result<(), NftError> {
-        self.socket.send(batch.iter()).map_err(NftError::Socket)?;
+        let is_large = batch.iter().map(<[u8]>::len).sum::<usize>() > MONITORED_BYTES_MAX;
+        let send = || self.socket.send(batch.iter());
+        let sent = if is_large { monitor::unmonitored(send) } else { send() };
+        sent.map_err(NftError::Socket)?;
         self.socket.first_error().map_err(NftError::Socket)?.map_or(Ok(()), |e| Err(NftError::Refused(e)))
     }
+}
+
+/// Notices when another program changes some tables.
+pub(crate) struct Watch {
+    monitor: Arc<Monitor>,
+    names: Vec<String>,
+    own_ports: Vec<u32>,
+}
+
+impl Watch {
+    /// Starts to watch. Must be called within a tokio runtime, in the network namespace of `tables`.
+    pub(crate) fn of(tables: &[&Table]) -> Result<Watch, NftError> {
+        Ok(Watch {
+            monitor: Monitor::open()?,
+            names: tables.iter().map(|table| table.name.clone()).collect(),
+            own_ports: tables.iter().map(|table| table.socket.port).collect(),
+        })
+    }
+
+    /// Waits for a change. After [`Seen::Overrun`], [`Table::is_intact`] decides: a rebuild would overrun the other
+    /// watches, and theirs this one.
+    pub(crate) async fn next(&self) -> Seen {
+        let is_foreign = |edit: &Edit<'_>| {
+            self.names.iter().any(|name| name == edit.table) && !self.own_ports.contains(&edit.port)
+        };
+        self.monitor.next(is_foreign).await
+    }
+}
+
+/// A table as the `nft` program names it.
+#[derive(Clone, Debug)]
+pub(crate) struct TableName {
+    pub(crate) family: &'static str,
+    pub(crate) name: String,
+}
+
+impl TableName {
+    pub(crate) fn is_of_iptables(&self) -> bool {
+        self.family == "ip" && self.name == "filter"
+    }
+
+    pub(crate) fn is_of_firewalld(&self) -> bool {
+        self.family == "inet" && self.name == "firewalld"
+    }
+}
+
+impl fmt::Display for TableName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.family, self.name)
+    }
+}
+
+/// Lists the tables that see IPv4 packets in the calling thread's network namespace.
+pub(crate) fn ipv4_tables() -> Result<Vec<TableName>, NftError> {
+    let socket = Socket::open(SockProtocol::NetlinkNetFilter).map_err(NftError::Socket)?;
+    let mut found = Vec::new();
+    for (number, family) in [(ProtoFamily::Ipv4, "ip"), (ProtoFamily::Inet, "inet")] {
+        dump_tables(&socket, number, |name, _| found.push(TableName { family, name: name.to_owned() }))?;
+    }
+    Ok(found)
+}
+
+/// Calls `each` with the name and the attributes of every table of `family`.
+fn dump_tables(
+    socket: &Socket,
+    family: ProtoFamily,
+    mut each: impl FnMut(&str, &[u8]),
+) -> Result<(), NftError> {
+    let kind = (libc::NFNL_SUBSYS_NFTABLES << 8) | libc::NFT_MSG_GETTABLE;
+    let all = request(kind as u16, libc::NLM_F_REQUEST | libc::NLM_F_DUMP, [family as u8, 0, 0, 0], &[]);
+    let dumped = socket.dump(&all, |body| {
+        if let (Some(name), Some(attributes)) = (table_name(body), body.get(4..)) {
+            each(name, attributes);
+        }
+    });
+    dumped.map_err(NftError::Socket)
+}
+
+/// Returns the table that a message is about, which is the first attribute for every kind of object.
+fn table_name(body: &[u8]) -> Option<&str> {
+    std::str::from_utf8(attribute(body.get(4..)?, 1)?.strip_suffix(&[0])?).ok()
 }

@@ -31,6 +31,7 @@ use client::kube::ResourceExt;
 use client::{EventQueue, Informer, Informers, ObjectKey, Recorder, event_queue};
 use component_base::health::with_causes;
 use component_base::{Impact, Job};
+use network::netlink::Seen;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 use crate::br_netfilter;
 use crate::config::ProxyConfig;
 use crate::error::ProxyError;
-use crate::nft::{NftError, Table};
+use crate::nft::{NftError, Table, Watch};
 use crate::sync::{CHECK_NFTABLES, RETRY};
 pub use gate::{Gate, GateError};
 use peers::PodPeer;
@@ -47,8 +48,6 @@ use state::{Inputs, State, Update};
 
 /// Minimum interval between syncs, which coalesces the changes of a rollout.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the table is checked for external deletion.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a namespace that exceeds a limit is tried again, since its peers may have become fewer.
 const LIMIT_RETRY: Duration = Duration::from_secs(60);
 /// Maximum time that the first sync waits for the kubelet to report the sandboxes that it has adopted.
@@ -66,7 +65,9 @@ pub async fn run(
 ) -> Result<(), ProxyError> {
     let recorder = Recorder::new(informers.client(), "network-policy", &config.node_name);
     let (events, writer) = event_queue::channel(recorder);
+    let tables = Tables::open()?;
     let mut enforcer = Enforcer {
+        watch: Watch::of(&[&tables.ipv4, &tables.ipv6])?,
         pods: informers.selected(&format!("spec.nodeName={}", config.node_name)),
         policies: informers.of(),
         informers,
@@ -77,7 +78,7 @@ pub async fn run(
         has_br_netfilter: br_netfilter::enable().is_ok(),
         events,
         kernel: Arc::new(Mutex::new(Kernel {
-            tables: Tables::open()?,
+            tables,
             state: State::new(config, bridge.into()),
             installed: Installed::Unknown,
         })),
@@ -115,7 +116,7 @@ impl Tables {
 /// What the kernel has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Installed {
-    /// The rules of a previous run, or those before a failed sync.
+    /// The rules of a previous run, those before a failed sync, or those that another program has changed.
     Unknown,
     Nothing,
     /// The rules of the current [`State`].
@@ -140,7 +141,7 @@ impl Kernel {
             self.installed = Installed::Nothing;
             return Ok(());
         }
-        let is_intact = before == Installed::Rules && self.tables.ipv4.is_present()?;
+        let is_intact = before == Installed::Rules && self.tables.ipv4.is_intact()?;
         let partial_sync = || {
             self.tables.ipv4.apply(&changes).inspect_err(|error| {
                 tracing::warn!(
@@ -192,6 +193,7 @@ struct Enforcer {
     has_br_netfilter: bool,
     events: EventQueue,
     kernel: Arc<Mutex<Kernel>>,
+    watch: Watch,
 }
 
 impl Enforcer {
@@ -229,12 +231,26 @@ impl Enforcer {
             task.succeed();
             backoff.reset();
             self.gate.set_applied(generation);
-            tokio::time::sleep_until(started + BATCH_INTERVAL).await;
-            if self.kernel.lock().installed == Installed::Nothing {
-                self.gate.woken().await;
-            } else {
-                let _ = tokio::time::timeout(CHECK_INTERVAL, self.gate.woken()).await;
+            self.wait_for_change(started + BATCH_INTERVAL).await;
+        }
+    }
+
+    /// Waits for a change of the objects, but at least until `earliest`, or for one of the tables. That is repaired at
+    /// once, because denied traffic passes meanwhile.
+    async fn wait_for_change(&self, earliest: Instant) {
+        let woken = async {
+            tokio::time::sleep_until(earliest).await;
+            let _ = tokio::time::timeout(LIMIT_RETRY, self.gate.woken()).await;
+        };
+        tokio::select! {
+            biased;
+            seen = self.watch.next() => {
+                if seen == Seen::Change {
+                    tracing::warn!("another program changed the NetworkPolicy rules; restoring them");
+                    self.kernel.lock().installed = Installed::Unknown;
+                }
             }
+            () = woken => {}
         }
     }
 

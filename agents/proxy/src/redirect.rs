@@ -21,6 +21,11 @@ pub fn install(table: &str, from: Subnet, to: SocketAddrV4) -> Result<(), ProxyE
     Ok(Table::plain(table)?.replace(&ruleset)?)
 }
 
+/// Returns whether the table exists, which it does not after `nft flush ruleset`.
+pub fn is_installed(table: &str) -> Result<bool, ProxyError> {
+    Ok(Table::plain(table)?.is_present()?)
+}
+
 /// Deletes the table. Succeeds if it does not exist.
 pub fn remove(table: &str) -> Result<(), ProxyError> {
     Ok(Table::plain(table)?.delete()?)

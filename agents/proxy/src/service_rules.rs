@@ -253,11 +253,17 @@ impl ServicePortPlan<'_> {
                 found.push((at(address, self.number), Origin::LoadBalancer));
             }
         }
-        found.retain(|(frontend, _)| !self.context.config.is_cluster_address(frontend.address));
+        // Loopback and link-local addresses are those of the node's own services, such as DNS and cloud metadata.
+        found.retain(|(Frontend { address, .. }, _)| {
+            !(self.context.config.is_cluster_address(*address)
+                || address.is_loopback()
+                || address.is_link_local())
+        });
         let node_port = self.port.node_port.and_then(|port| u16::try_from(port).ok());
         if let Some(port) = node_port.filter(|port| *port != 0) {
             found.push((at(self.context.config.node_ip, port), Origin::NodePort));
         }
+        found.retain(|(frontend, _)| !self.context.is_cluster_port(*frontend));
         found
     }
 

@@ -2,7 +2,7 @@
 //! kube-proxy's `syncProxyRules`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use component_base::health::with_causes;
 use component_base::{Backoff, Impact, Job, Task};
 use futures::future::OptionFuture;
 use hickory_proto::rr::Name;
-use network::{Links, Subnet};
+use network::netlink::Seen;
+use network::{LinkError, Links, NetworkChanges, Subnet};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -29,7 +30,7 @@ use crate::fragment::single;
 use crate::host_ports::plan_pod;
 use crate::load_balancer::{Balanced, BalancedService, health, speaker};
 use crate::metrics;
-use crate::nft::Table;
+use crate::nft::{Table, Watch};
 use crate::plan::{Fragment, NodeContext, assemble, base, service_of};
 use crate::ruleset::{Ruleset, diff};
 use crate::service_rules::{RuleBudgets, is_wide, plan_service};
@@ -37,8 +38,10 @@ use crate::service_rules::{RuleBudgets, is_wide, plan_service};
 /// Minimum interval between syncs (kube-proxy's `minSyncPeriod`), which coalesces the endpoint changes of a
 /// rollout.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which an idle proxy checks that its table still exists.
-const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum interval between reads of the host's addresses. Every pod that starts or stops causes notifications.
+const ADDRESSES_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which resolv.conf is read. inotify would miss a file behind a symbolic link or a mount.
+const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 /// The remedy for rules that cannot be installed.
 pub(crate) const CHECK_NFTABLES: &str = "check that the kernel supports nftables, with `nft list ruleset`";
@@ -54,6 +57,8 @@ struct Dirty {
 struct DirtyKeys {
     services: BTreeSet<ObjectKey>,
     pods: BTreeSet<ObjectKey>,
+    /// The host's addresses, if they have changed.
+    host_addresses: Option<BTreeSet<Ipv4Addr>>,
 }
 
 impl Dirty {
@@ -81,6 +86,8 @@ pub async fn run(
     });
     let domain = domain.map_err(|_| ProxyError::Domain(config.cluster_domain.clone()))?;
     let table = Table::open()?;
+    let table_watch = Watch::of(&[&table])?;
+    let host_changes = NetworkChanges::open().map_err(LinkError::Socket)?;
     let listeners = if config.replaced.dns {
         crate::dns::remove_from_loopback(config.dns_listen).await?;
         None
@@ -89,7 +96,8 @@ pub async fn run(
     };
 
     let own = [config.dns_listen, config.cluster_dns];
-    let forwarder = Forwarder::new(upstreams(&config.upstream_dns, &own));
+    let read_upstreams = || upstreams(&config.upstream_dns, config.resolv_conf.as_deref(), &own);
+    let forwarder = Forwarder::new(read_upstreams());
     let dns = Arc::new(Dns::new(Zone::new(domain, config.cluster_dns), forwarder));
     let syncer = Syncer::new(config.clone(), &informers, dns.clone(), table);
     let balanced = syncer.published.subscribe();
@@ -100,7 +108,21 @@ pub async fn run(
         let checking =
             OptionFuture::from((!config.replaced.services).then(|| health::run(config.node_ip, balanced)));
         let task = informers.health().register(Job::new("service-rules", Impact::Degraded, CHECK_NFTABLES));
-        tokio::join!(syncer.run(task), announcing, checking, writer.run())
+        let addresses = follow_addresses(&config, host_changes, syncer.dirty.clone());
+        let name_servers = async {
+            loop {
+                tokio::time::sleep(RESOLV_CONF_INTERVAL).await;
+                dns.set_upstreams(read_upstreams()).await;
+            }
+        };
+        tokio::join!(
+            syncer.run(task, table_watch),
+            announcing,
+            checking,
+            writer.run(),
+            addresses,
+            name_servers
+        )
     }));
     let serving = OptionFuture::from(listeners.map(|listeners| dns.clone().serve(listeners, stop.clone())));
     tokio::join!(serving, syncing);
@@ -113,6 +135,32 @@ async fn listen(address: Ipv4Addr) -> Result<Listeners, ProxyError> {
     links.up("lo").await?;
     links.add_address("lo", single(address)).await?;
     Listeners::bind(address).await.map_err(|source| ProxyError::Dns { address, source })
+}
+
+/// Reports the host's addresses as they change, and restores that of the DNS server.
+async fn follow_addresses(config: &ProxyConfig, changes: NetworkChanges, dirty: Arc<Dirty>) {
+    let read = async || {
+        let links = Links::open(None)?;
+        let found: BTreeSet<Ipv4Addr> =
+            links.addresses().await?.iter().map(|known| known.subnet.address()).collect();
+        if !config.replaced.dns && !found.contains(&config.dns_listen) {
+            links.add_address("lo", single(config.dns_listen)).await?;
+        }
+        Ok::<_, LinkError>(found)
+    };
+    let mut known = BTreeSet::new();
+    loop {
+        match read().await {
+            Ok(found) if found == known => {}
+            Ok(found) => {
+                known.clone_from(&found);
+                dirty.note(|keys| keys.host_addresses = Some(found));
+            }
+            Err(error) => tracing::warn!(%error, "failed to sync the host's addresses"),
+        }
+        tokio::time::sleep(ADDRESSES_INTERVAL).await;
+        changes.next().await;
+    }
 }
 
 /// Removes the proxy's nftables tables and the `dns_listen` address from the current network namespace.
@@ -172,7 +220,7 @@ impl Syncer {
         }
     }
 
-    async fn run(mut self, task: Task) {
+    async fn run(mut self, task: Task, watch: Watch) {
         let mut backoff = RETRY;
         // The rules of the previous run keep serving until the informers have synced.
         tokio::join!(
@@ -189,9 +237,12 @@ impl Syncer {
         loop {
             let wanted = assemble(&base, &self.service_fragments, &self.pod_fragments);
             let started = Instant::now();
+            if !self.table.is_intact().unwrap_or(true) {
+                installed = None;
+            }
             let done = match &installed {
-                Some(old) if self.table.is_present().unwrap_or(true) => self.table.apply(&diff(old, &wanted)),
-                _ => self.table.replace(&wanted),
+                Some(old) => self.table.apply(&diff(old, &wanted)),
+                None => self.table.replace(&wanted),
             };
             match done.inspect_err(|_| metrics::record_failure()) {
                 Ok(()) => {
@@ -205,7 +256,10 @@ impl Syncer {
                         self.published.send_replace(self.balanced.clone());
                     }
                     tokio::time::sleep_until(started + BATCH_INTERVAL).await;
-                    self.wait_for_change().await;
+                    if self.wait_for_change(&watch).await == Some(Seen::Change) {
+                        tracing::warn!("another program changed the Service rules; restoring them");
+                        installed = None;
+                    }
                 }
                 // The table may have been modified externally, so fall back to a full sync.
                 Err(error) if installed.take().is_some() => {
@@ -224,16 +278,12 @@ impl Syncer {
         }
     }
 
-    /// Waits until an object changes or the table is deleted externally.
-    async fn wait_for_change(&self) {
-        loop {
-            tokio::select! {
-                () = self.dirty.changed.notified() => return,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
-            if !self.table.is_present().unwrap_or(true) {
-                return;
-            }
+    /// Waits until an object changes, or else returns what was seen of the table.
+    async fn wait_for_change(&self, watch: &Watch) -> Option<Seen> {
+        tokio::select! {
+            biased;
+            seen = watch.next() => Some(seen),
+            () = self.dirty.changed.notified() => None,
         }
     }
 
@@ -275,10 +325,22 @@ impl Syncer {
         let node = self.nodes.get(&ObjectKey::new("", self.config.node_name.as_str()));
         self.balanced.is_node_eligible = node.as_deref().is_some_and(is_eligible);
         let zone = node.as_deref().and_then(zone);
-        if zone != context.zone.as_deref() {
-            context.zone = zone.map(str::to_owned);
+        let mut has_context_changed = zone != context.zone.as_deref();
+        context.zone = zone.map(str::to_owned);
+        if dirty.services.contains(&api_service()) {
+            let api_servers = self.api_servers();
+            has_context_changed |= api_servers != context.api_servers;
+            context.api_servers = api_servers;
+        }
+        if has_context_changed {
             let services = self.services.list();
             dirty.services.extend(services.iter().map(|service| ObjectKey::of(service.as_ref())));
+        }
+        if has_context_changed || dirty.host_addresses.is_some() {
+            dirty.pods.extend(self.pods.list().iter().map(|pod| ObjectKey::of(pod.as_ref())));
+        }
+        if let Some(addresses) = dirty.host_addresses.take() {
+            context.host_addresses = addresses;
         }
         self.mark_budget_sharers(&mut dirty.services);
         let mut budgets = RuleBudgets::default();
@@ -312,6 +374,25 @@ impl Syncer {
         }
     }
 
+    /// Returns the configured API servers and the endpoints of the `kubernetes` Service.
+    fn api_servers(&self) -> BTreeSet<SocketAddrV4> {
+        let mut found: BTreeSet<SocketAddrV4> = self.config.api_servers.iter().copied().collect();
+        let key = api_service();
+        for slice in self
+            .slices
+            .list_in(&key.namespace)
+            .iter()
+            .filter(|slice| service_of(slice).as_ref() == Some(&key))
+        {
+            let port = slice.ports.iter().flatten().find_map(|port| u16::try_from(port.port?).ok());
+            let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+            found.extend(
+                addresses.filter_map(|address| Some(SocketAddrV4::new(address.parse().ok()?, port?))),
+            );
+        }
+        found
+    }
+
     /// Adds the Services that share a rule budget with a dirty one, so that the budget is divided again.
     fn mark_budget_sharers(&mut self, dirty: &mut BTreeSet<ObjectKey>) {
         let mut namespaces = BTreeSet::new();
@@ -333,8 +414,8 @@ impl Syncer {
         } else {
             Some(self.own_pod_cidr().await)
         };
-        // `plan` refreshes the zone, since it can change.
-        NodeContext { config: self.config.clone(), bridged_pods, zone: None }
+        // `plan` fills in what can change.
+        NodeContext { bridged_pods, ..NodeContext::new(self.config.clone()) }
     }
 
     /// Waits until the node has been assigned a pod CIDR and returns it.
@@ -350,6 +431,10 @@ impl Syncer {
             }
         }
     }
+}
+
+fn api_service() -> ObjectKey {
+    ObjectKey::new("default", "kubernetes")
 }
 
 /// Returns the node's topology zone.

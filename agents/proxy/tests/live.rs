@@ -205,7 +205,7 @@ async fn flushed_rules_are_restored_and_stale_udp_flows_are_reset() -> Outcome {
     expect_udp_reply(&client, vip, "c").await?;
 
     cluster.flush_nft()?;
-    assert_eq!(cluster.nft()?, "");
+    expect_udp_reply(&client, vip, "c").await?;
     api.put(SLICES, udp(slice(&[(B, "node1")]))?);
     expect_udp_reply(&client, vip, "b").await
 }
@@ -235,7 +235,7 @@ async fn local_pods_reach_each_other_without_br_netfilter() -> Outcome {
         eprintln!("this kernel has no br_netfilter, which is the condition under test");
     }
     let context =
-        NodeContext { config: config(Vec::new())?, bridged_pods: Some("10.244.1.0/24".parse()?), zone: None };
+        NodeContext { bridged_pods: Some("10.244.1.0/24".parse()?), ..NodeContext::new(config(Vec::new())?) };
     let service: Service = serde_json::from_value(service(json!({})))?;
     let slice: EndpointSlice = serde_json::from_value(slice(&[(B, "node1")]))?;
     let ruleset = plan([&service], &[&slice], [], &context);
@@ -248,7 +248,7 @@ async fn many_services_are_installed_at_once_and_changed_one_by_one() -> Outcome
     const SERVICES: u8 = 200;
     const ENDPOINTS: u8 = 10;
     let cluster = Cluster::new("many").await?;
-    let context = NodeContext { config: config(Vec::new())?, bridged_pods: None, zone: None };
+    let context = NodeContext::new(config(Vec::new())?);
     let planned = |endpoints_of_first: u8| -> Outcome<Ruleset> {
         let (mut services, mut slices): (Vec<Service>, Vec<EndpointSlice>) = (Vec::new(), Vec::new());
         for number in 0..SERVICES {

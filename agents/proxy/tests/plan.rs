@@ -1,6 +1,6 @@
 //! Tests for ruleset planning, without a kernel.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use client::k8s_openapi::api::core::v1::{Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -10,25 +10,25 @@ use proxy::ruleset::{Action, Change, Element, Frontend, Match, Protocol, Rule, R
 use serde_json::{Value, json};
 
 const NODE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 11);
+const MASTER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 1);
 
 fn context() -> NodeContext {
     let range = |text: &str| text.parse().expect("a valid CIDR");
-    NodeContext {
-        config: ProxyConfig {
-            node_name: "n1".to_owned(),
-            node_ip: NODE,
-            pod_cidr: range("10.244.0.0/16"),
-            service_cidr: range("10.96.0.0/16"),
-            cluster_domain: "cluster.local".to_owned(),
-            cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
-            dns_listen: Ipv4Addr::new(169, 254, 20, 10),
-            upstream_dns: Vec::new(),
-            replaced: Default::default(),
-        },
-        bridged_pods: None,
-        zone: Some("z1".to_owned()),
-    }
+    let config = ProxyConfig {
+        node_name: "n1".to_owned(),
+        node_ip: NODE,
+        pod_cidr: range("10.244.0.0/16"),
+        service_cidr: range("10.96.0.0/16"),
+        cluster_domain: "cluster.local".to_owned(),
+        cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
+        dns_listen: Ipv4Addr::new(169, 254, 20, 10),
+        upstream_dns: Vec::new(),
+        resolv_conf: None,
+        api_servers: vec![SocketAddrV4::new(MASTER, 7443)],
+        replaced: Default::default(),
+    };
+    NodeContext { zone: Some("z1".to_owned()), ..NodeContext::new(config) }
 }
 
 fn service(spec: Value) -> Value {
@@ -332,6 +332,36 @@ fn external_ips_cannot_capture_the_control_plane() {
         let rules = ruleset(thief, &[("10.244.1.2", "n1", json!({}))]);
         check(&rules, at(master, port), wanted);
         check(&rules, at(VIP, port), &["10.244.1.2:8080"]);
+    }
+}
+
+#[test]
+fn no_load_balancer_or_host_port_captures_a_port_of_the_cluster() {
+    let other = Ipv4Addr::new(10, 77, 0, 200);
+    for (address, port, is_balanced, is_host_port) in [
+        (MASTER, 7443, false, false),
+        (MASTER, 2380, false, false),
+        (NODE, 10250, false, false),
+        (NODE, 10256, false, false),
+        (Ipv4Addr::new(169, 254, 169, 254), 80, false, false),
+        (other, 7443, true, false),
+        (NODE, 7443, true, true),
+    ] {
+        let mut balanced =
+            service(json!({ "type": "LoadBalancer", "ports": [{ "name": "http", "port": port }] }));
+        balanced["status"] = json!({ "loadBalancer": { "ingress": [{ "ip": address }] } });
+        let rules = ruleset(balanced, &[("10.244.1.2", "n1", json!({}))]);
+        assert_eq!(!destinations(&rules, at(address, port)).is_empty(), is_balanced, "{address}:{port}");
+
+        let ports = json!([{ "containerPort": 8080, "hostPort": port, "hostIP": address }]);
+        let pod: Pod = serde_json::from_value(json!({
+            "metadata": { "namespace": "d", "name": "p" },
+            "spec": { "nodeName": "n1", "containers": [{ "name": "c", "ports": ports }] },
+            "status": { "phase": "Running", "podIP": "10.244.1.9" },
+        }))
+        .expect("a Pod");
+        let rules = plan([], &[], [&pod], &context());
+        assert_eq!(!destinations(&rules, at(address, port)).is_empty(), is_host_port, "{address}:{port}");
     }
 }
 

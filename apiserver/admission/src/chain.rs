@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
+use crate::plugins::cluster_addresses::ClusterAddresses;
 use crate::plugins::pod_security::PodSecurity;
 use crate::plugins::pod_security::config::PodSecurityConfig;
 use crate::plugins::{built_in_plugins, resource_quota};
@@ -65,6 +66,12 @@ impl Admission {
             }
         }
         Ok(())
+    }
+
+    /// Adds the plugin that checks addresses, which is not among the [`built_in_plugins`] because it has no default.
+    pub fn with_cluster_addresses(mut self, addresses: ClusterAddresses) -> Self {
+        self.plugins.push(Arc::new(addresses));
+        self
     }
 
     /// Runs the additional permission checks of each plugin.

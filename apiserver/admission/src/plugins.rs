@@ -3,6 +3,7 @@
 mod certificate_approval;
 mod certificate_signing;
 mod certificate_subject_restriction;
+pub(crate) mod cluster_addresses;
 mod default_ingress_class;
 mod default_storage_class;
 mod default_toleration_seconds;

@@ -729,3 +729,52 @@ async fn custom_resource_with_a_built_in_name_is_a_plain_object() {
         assert!(exceeded.message.contains(&format!("limited: {count}=1")), "{}", exceeded.message);
     }
 }
+
+#[tokio::test]
+async fn addresses_need_a_range_that_allows_them() {
+    let chain = Admission::new().with_cluster_addresses(admission::ClusterAddresses {
+        external_ips: vec![[192, 0, 2, 8].into()..=[192, 0, 2, 15].into()],
+        pod_ips: Some([10, 244, 0, 0].into()..=[10, 244, 255, 255].into()),
+    });
+    let node = |spec: Value| json!({"metadata": {"name": "n1"}, "spec": spec});
+    let allocated = node(json!({"podCIDR": "10.244.1.0/24", "podCIDRs": ["10.244.1.0/24"]}));
+    let view = cluster().with("nodes", allocated.clone());
+    let admits = async |request: AdmissionRequest| {
+        chain.validate(&request, &view, &mut Diagnostics::default()).await.is_ok()
+    };
+
+    let service =
+        |ips: &[&str]| json!({"metadata": {"namespace": "dev", "name": "s"}, "spec": {"externalIPs": ips}});
+    for (new, old, expected) in [
+        (&[][..], &[][..], true),
+        (&["192.0.2.8", "192.0.2.15"], &[], true),
+        (&["192.0.2.8", "192.0.2.16"], &[], false),
+        (&["::ffff:192.0.2.16"], &[], false),
+        (&["198.51.100.1", "192.0.2.9"], &["198.51.100.1"], true),
+        (&["198.51.100.1", "198.51.100.2"], &["198.51.100.1"], false),
+    ] {
+        let mut update = request(Operation::Update, "", "services", service(new));
+        update.old_object = Some(Arc::new(service(old)));
+        assert_eq!(admits(update).await, expected, "{new:?}");
+    }
+
+    let pod = |status: Value| json!({"metadata": {"namespace": "dev", "name": "mine"}, "spec": {"nodeName": "n1"}, "status": status});
+    for (status, expected) in [
+        (json!({"podIP": "10.244.1.7"}), true),
+        (json!({"podIP": "192.0.2.1"}), true),
+        (json!({"podIP": "10.244.2.7"}), false),
+        (json!({"podIP": "10.244.1.7", "podIPs": [{"ip": "::ffff:10.244.2.7"}]}), false),
+    ] {
+        let update = request(Operation::Update, "", "pods/status", pod(status.clone()));
+        assert_eq!(admits(as_node(update, Some(pod(json!({}))))).await, expected, "{status}");
+    }
+
+    for (operation, old, expected) in [
+        (Operation::Create, None, false),
+        (Operation::Update, Some(node(json!({}))), false),
+        (Operation::Update, Some(allocated.clone()), true),
+    ] {
+        let write = as_node(request(operation, "", "nodes", allocated.clone()), old);
+        assert_eq!(admits(write).await, expected, "{operation:?}");
+    }
+}

@@ -4,6 +4,9 @@
 //! A master's host needs no route to pod IPs: it sends an HTTP `CONNECT` to the kubelet of the pod's node, over the
 //! mutually authenticated connection that logs and exec use. It dials the address itself if there is no node, or if
 //! the kubelet is unreachable.
+//!
+//! No NetworkPolicy filters a tunnel, and the address in a pod's status may have passed to another pod. A request on
+//! behalf of a tenant therefore names the pod in the header `Xebec-Pod`, and the kubelet checks it with the runtime.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,6 +25,7 @@ use crate::node_proxy::{NodeDialer, kubelet_address};
 
 /// Time after which a direct connection is tried alongside a tunnel that is still opening.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
+const POD_HEADER: &str = "xebec-pod";
 const ERROR_BYTES_MAX: usize = 1024;
 
 /// The target of a connection.
@@ -31,17 +35,27 @@ pub(crate) struct Destination {
     pub(crate) address: String,
     /// The node of the pod that has the address, if any.
     pub(crate) node: Option<String>,
+    /// The namespace and name of the pod on `node` that must have the address, if the requester may reach no other.
+    pub(crate) pod: Option<(String, String)>,
 }
 
 impl Destination {
-    /// Returns a URI authority with the node as its user, by which a connection pool tells destinations apart.
+    /// Returns a URI authority with the node and pod as its user, by which a connection pool tells destinations apart.
     pub(crate) fn to_authority(&self) -> String {
-        self.node.as_ref().map_or_else(|| self.address.clone(), |node| format!("{node}@{}", self.address))
+        match self {
+            Destination { address, node: None, .. } => address.clone(),
+            Destination { address, node: Some(node), pod: None } => format!("{node}@{address}"),
+            Destination { address, node: Some(node), pod: Some((namespace, name)) } => {
+                format!("{node},{namespace},{name}@{address}")
+            }
+        }
     }
 
     pub(crate) fn from_authority(authority: &str) -> Destination {
-        let (node, address) = authority.split_once('@').unzip();
-        Destination { address: address.unwrap_or(authority).to_owned(), node: node.map(str::to_owned) }
+        let (user, address) = authority.split_once('@').unzip();
+        let mut parts = user.into_iter().flat_map(|user| user.split(',')).map(str::to_owned);
+        let (node, pod) = (parts.next(), parts.next().zip(parts.next()));
+        Destination { address: address.unwrap_or(authority).to_owned(), node, pod }
     }
 }
 
@@ -70,11 +84,11 @@ impl Egress {
     }
 
     /// Connects to `destination`. The caller applies the timeout.
-    pub(crate) async fn dial(&self, Destination { address, node }: &Destination) -> Dialed {
+    pub(crate) async fn dial(&self, Destination { address, node, pod }: &Destination) -> Dialed {
         let (Some((registry, dialer)), Some(node)) = (&self.kubelets, node) else {
             return dial_directly(address).await;
         };
-        let mut tunnel = Box::pin(open_tunnel(registry, dialer.as_ref(), node, address));
+        let mut tunnel = Box::pin(open_tunnel(registry, dialer.as_ref(), node, address, pod.as_ref()));
         let mut direct = Box::pin(dial_directly(address));
         let tunneled = match tokio::time::timeout(FALLBACK_DELAY, &mut tunnel).await {
             Ok(tunneled) => tunneled,
@@ -110,12 +124,17 @@ async fn open_tunnel(
     dialer: &dyn NodeDialer,
     node: &str,
     address: &str,
+    pod: Option<&(String, String)>,
 ) -> Result<Dialed, BoxError> {
     let catalog = registry.catalog().snapshot();
     let nodes = catalog.stored_kind("", "nodes").ok_or("nodes are not served")?;
     let stored = registry.get(nodes, "", node, ReadAt::Any).await?;
     let kubelet = kubelet_address(&registry::decode(nodes, &stored).await?)?;
-    let request = Request::connect(address).header(HOST, address).body(Body::default())?;
+    let mut request = Request::connect(address).header(HOST, address);
+    if let Some((namespace, name)) = pod {
+        request = request.header(POD_HEADER, format!("{namespace}/{name}"));
+    }
+    let request = request.body(Body::default())?;
     let response = send_over(dialer.dial(&kubelet).await?, request).await?;
     match response.status() {
         StatusCode::OK => Ok(Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))),

@@ -29,6 +29,8 @@ pub enum Component {
     /// Addresses for LoadBalancer Services.
     #[value(alias = "servicelb")]
     LoadBalancer,
+    /// The rules that let the cluster's traffic through the host's firewall.
+    FirewallRules,
     /// Nothing: enables all components again.
     None,
 }
@@ -54,6 +56,8 @@ pub struct Components {
     pub cloud_provider: CloudProvider,
     /// The addresses for LoadBalancer Services. If there are none, the nodes' own are used.
     pub load_balancer_pool: Vec<RangeInclusive<Ipv4Addr>>,
+    /// The addresses that Services may list in `spec.externalIPs`.
+    pub allowed_external_ips: Vec<RangeInclusive<Ipv4Addr>>,
 }
 
 impl Components {

@@ -18,9 +18,9 @@ use network::{Links, nft};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
-use proxy::{masquerade, redirect};
+use proxy::{firewall, masquerade, redirect};
 
-use crate::host_network::{leave_bridge, restore_forwarding, wait_for_claim};
+use crate::host_network::{firewall_config, leave_bridge, restore_forwarding, wait_for_claim};
 use crate::worker_command;
 
 /// The time to wait for the supervisor to exit. It exceeds the grace period of every supervised process.
@@ -132,6 +132,7 @@ pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
         }
     }
     links.delete(&cluster.bridge()).await?;
+    firewall::teardown(&firewall_config(&cluster)?).await;
     if !cluster.workers.is_empty() {
         masquerade::remove(&cluster.bridge())?;
     }

@@ -1,5 +1,6 @@
 //! The host network of an `xebec up` cluster: the bridge, network namespaces, routes and masquerading (SNAT).
 
+use std::convert::Infallible;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
@@ -11,11 +12,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use cluster::bootstrap::local_cluster::{CLUSTERS_MAX, Cluster, ClusterDir, Worker};
+use cluster::components::Component;
 use cluster::files;
 use cluster::networking::{API_PORT, PEER_PORT};
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use network::{Links, Namespace, Subnet, sysctl};
+use proxy::firewall::{self, Bridge, Findings, Firewall};
 use proxy::{masquerade, redirect};
+
+use crate::progress::Progress;
 
 /// The port of the local image registry, on the bridge's first address.
 const REGISTRY_PORT: u16 = 5000;
@@ -82,15 +87,63 @@ pub(crate) async fn set_up(cluster: &Cluster) -> Result<()> {
 /// Masquerades outbound traffic from workers and pods, because bridge addresses are not routable outside this
 /// host.
 fn install_masquerade(cluster: &Cluster) -> Result<()> {
-    let source = Subnet::new(cluster.host_address(), BRIDGE_PREFIX)?;
-    let exempt: [Subnet; 2] =
-        [cluster.networking.pod_cidr.parse()?, cluster.networking.service_cidr.parse()?];
-    masquerade::install(&cluster.bridge(), source, &exempt)?;
+    masquerade::install(&cluster.bridge(), bridge_subnet(cluster)?, &cluster_cidrs(cluster)?)?;
     if sysctl::get(None, FORWARDING)? == "0" {
         files::write(Path::new(FORWARDING_MARKER), sysctl::get(None, REDIRECTS)?.as_bytes())?;
         sysctl::set(None, FORWARDING, "1")?;
     }
     Ok(())
+}
+
+fn bridge_subnet(cluster: &Cluster) -> Result<Subnet> {
+    Ok(Subnet::new(cluster.host_address(), BRIDGE_PREFIX)?)
+}
+
+fn cluster_cidrs(cluster: &Cluster) -> Result<[Subnet; 2]> {
+    Ok([cluster.networking.pod_cidr.parse()?, cluster.networking.service_cidr.parse()?])
+}
+
+/// Returns what the cluster needs from the host's firewall.
+pub(crate) fn firewall_config(cluster: &Cluster) -> Result<firewall::Config> {
+    Ok(firewall::Config {
+        bridge: Some(Bridge::Hosts(cluster.bridge())),
+        cidr: bridge_subnet(cluster)?,
+        address: cluster.host_address(),
+        ports: Vec::new(),
+        adds_rules: cluster.components().has(Component::FirewallRules),
+    })
+}
+
+/// Keeps the bridge's traffic admitted and masqueraded while other programs change the host's rules. What remains
+/// blocked is printed with its commands.
+pub(crate) async fn maintain(cluster: &Cluster, progress: &Progress) -> Infallible {
+    let has_namespaces =
+        !cluster.workers.is_empty() || cluster.masters.iter().any(|master| master.netns.is_some());
+    if cluster.bridged && has_namespaces {
+        let Err(error) = tokio::select! {
+            failed = maintain_firewall(cluster, progress) => failed,
+            failed = maintain_masquerade(cluster), if !cluster.workers.is_empty() => failed,
+        };
+        progress.report(format!("no longer restoring the cluster's firewall rules: {error:#}"));
+    }
+    std::future::pending().await
+}
+
+async fn maintain_firewall(cluster: &Cluster, progress: &Progress) -> Result<Infallible> {
+    let mut firewall = Firewall::open(firewall_config(cluster)?)?;
+    let mut reported = Findings::default();
+    loop {
+        let findings = firewall.sync().await;
+        for failure in findings.failures.iter().filter(|failure| !reported.failures.contains(failure)) {
+            progress.report(failure);
+        }
+        reported = findings;
+        firewall.changed().await;
+    }
+}
+
+async fn maintain_masquerade(cluster: &Cluster) -> Result<Infallible> {
+    Ok(masquerade::maintain(&cluster.bridge(), bridge_subnet(cluster)?, &cluster_cidrs(cluster)?).await?)
 }
 
 /// Restores the IP forwarding sysctls when the last cluster on the host stops. Forwarding stays on if another

@@ -52,7 +52,9 @@ pub(crate) async fn run_cluster(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let (processes, mut failures) = Processes::new();
+    let mut host_rules = Box::pin(host_network::maintain(cluster, progress));
     let outcome = tokio::select! {
+        never = &mut host_rules => match never {},
         outcome = start(masters, cluster_dir, cluster, &processes, progress) => outcome.map(|()| true),
         error = first_failure(&mut failures) => Err(error),
         _ = terminate.recv() => Ok(false),
@@ -66,6 +68,7 @@ pub(crate) async fn run_cluster(
             loop {
                 tokio::select! {
                     Some(failure) = failures.recv() => report_failure(&failure, progress),
+                    never = &mut host_rules => match never {},
                     _ = renewal.tick() => renew_admin_if_due(cluster_dir, cluster, progress),
                     _ = terminate.recv() => break,
                     _ = interrupt.recv() => break,
@@ -76,6 +79,7 @@ pub(crate) async fn run_cluster(
         Ok(false) => Ok(()),
         Err(error) => Err(error),
     };
+    drop(host_rules);
     let _ = fs::remove_file(cluster_dir.ready());
     progress.report("stopping");
     processes.stop().await;

@@ -63,6 +63,11 @@ pub(crate) async fn start_api_server(
     let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
     let audiences = vec![auth::ISSUER.to_owned()];
     let services: Subnet = config.networking.service_cidr.parse()?;
+    let pods: Subnet = config.networking.pod_cidr.parse()?;
+    let addresses = admission::ClusterAddresses {
+        external_ips: config.components.allowed_external_ips.clone(),
+        pod_ips: config.components.has(Component::Cni).then(|| pods.network()..=pods.last()),
+    };
     let master_tokens = Arc::new(MasterTokens::new(config, store.client()));
     let join = Arc::new(JoinHandler::new(config, store.handle(), master_tokens.clone()));
     let mut token_authenticators = identity.token_authenticators.clone();
@@ -82,7 +87,9 @@ pub(crate) async fn start_api_server(
         tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
         token_authenticators,
         authorizer_chain: identity.authorizer_chain.clone(),
-        admission: admission::Admission::new().with_pod_security(identity.pod_security.clone()),
+        admission: admission::Admission::new()
+            .with_pod_security(identity.pod_security.clone())
+            .with_cluster_addresses(addresses),
         service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
         has_local_path: config.components.has(Component::LocalPath),
         extensions: vec![

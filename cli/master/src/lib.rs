@@ -18,6 +18,7 @@ mod etcd_api;
 mod events;
 mod flags;
 mod front_proxy;
+mod host_firewall;
 mod join_endpoint;
 mod kubelet_dialer;
 mod loopback;

@@ -187,6 +187,9 @@ async fn serve(
     // Until here a signal ends the process, even if one of those files hangs.
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    // This precedes the store, which waits for its peers. The masters of `xebec up` have no ports for other hosts.
+    let is_standalone = args.config.is_none() && !config.is_rehearsal;
+    let _firewall = if is_standalone { crate::host_firewall::start(config, &health)? } else { None };
     let lineage = Lineage::load(config)?;
     tokio::select! {
         allowed = Box::pin(lineage.wait_until_may_serve()) => allowed?,

@@ -52,6 +52,7 @@ pub(crate) const FLAGS: [&str; 19] = [
     "disable",
     "cloud_provider",
     "load_balancer_pool",
+    "allowed_external_ips",
 ];
 /// The value that removes a saved setting.
 const NONE: &str = "none";

@@ -93,7 +93,7 @@ impl Mechanism {
                 if std::mem::replace(term, held_term) != held_term {
                     *writes = 0;
                 }
-                if *writes < REDIRECTIONS_PER_TERM {
+                if *writes < REDIRECTIONS_PER_TERM || !proxy::redirect::is_installed(table)? {
                     let (from, to, table) = (*from, *to, table.clone());
                     tokio::task::spawn_blocking(move || proxy::redirect::install(&table, from, to)).await??;
                     *writes += 1;

@@ -6,6 +6,7 @@
 //! - If one component exits, the process exits.
 
 mod flags;
+mod host_firewall;
 mod master_discovery;
 mod node_ip;
 mod policy_gate;

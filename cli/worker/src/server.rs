@@ -1,6 +1,6 @@
 //! `xebec worker`: runs the kubelet and the Service proxy of one node.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,14 @@ use cluster::bootstrap::worker_join::{
 use cluster::components::{CloudProvider, Component};
 use cluster::pki::node_cert_rotation::{CertificateRotator, Purpose};
 use cluster::{files, process, systemd};
+use futures::FutureExt;
 use kubelet::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, Registries, ServerConfig};
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use network::{Links, Namespace, Subnet};
 use nix::sys::prctl::set_thp_disable;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Uid;
+use proxy::firewall::{self, Firewall};
 use proxy::{ProxyConfig, Replaced, policy};
 use rustix::process::{Signal, set_parent_process_death_signal, setpriority_process};
 use tokio::signal::unix::{SignalKind, signal};
@@ -32,9 +34,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::flags::WorkerArgs;
 use crate::master_discovery::{discover_masters, remember_leaders, servers};
-use crate::node_ip::detect_node_ip;
+use crate::node_ip::{self, detect_node_ip};
 use crate::policy_gate::PolicyGate;
-use crate::shutdown;
+use crate::{host_firewall, shutdown};
 
 /// The time to wait for a master at startup before running static pods without one.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -152,6 +154,10 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     } else {
         policy::teardown()?;
     }
+    let switches = args.switches.apply(response.components.clone());
+    let firewall = Firewall::open(host_firewall::config(&switches, &kubelet_config, &proxy_config))?;
+    let firewall = stop.clone().run_until_cancelled_owned(Box::pin(firewall.run(informers.health().clone())));
+    components.spawn(firewall.map(|_| Ok(())));
     let kubelet = kubelet::run(kubelet_config, informers.clone(), stop.clone());
     let proxy = proxy::run(proxy_config, informers.clone(), stop.clone());
     components.spawn(async move { kubelet.await.context("kubelet failed") });
@@ -176,6 +182,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         () = shutdown::terminated(terminate, shutdown) => None,
         _ = interrupt.recv() => None,
         exited = components.join_next() => exited,
+        replaced = node_ip::replaced(ip, &args.server), if args.node_ip.is_none() => Some(Ok(replaced)),
         () = remember_leaders(&args.dir, &connection, informers.health()) => None,
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),
@@ -200,7 +207,15 @@ async fn tear_down(args: &WorkerArgs) -> Result<()> {
     let ip = args.node_ip.unwrap_or(Ipv4Addr::UNSPECIFIED);
     let serving_cert = watch::channel(certificates.serving).1;
     let ca = watch::channel(response.ca.clone()).1;
-    kubelet::teardown(&kubelet_config(args, &name, ip, &response, serving_cert, ca)?).await?;
+    let kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert, ca)?;
+    let switches = args.switches.apply(response.components.clone());
+    firewall::teardown(&host_firewall::config(
+        &switches,
+        &kubelet_config,
+        &proxy_config(args, &name, ip, &response)?,
+    ))
+    .await;
+    kubelet::teardown(&kubelet_config).await?;
     proxy::teardown(DNS_LISTEN).await?;
     Ok(())
 }
@@ -238,6 +253,7 @@ fn kubelet_config(
     // containerd receives these paths and would resolve relative ones against its own working directory.
     let (root_dir, logs) = (std::path::absolute(&args.dir)?, std::path::absolute(&args.pod_logs_dir)?);
     let mut config = KubeletConfig::new(name, ip, root_dir, containerd, server);
+    config.cluster_cidr = response.pod_cidr.parse()?;
     config.cluster_dns = cluster_dns(response)?;
     config.cluster_domain.clone_from(&response.cluster_domain);
     config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
@@ -271,12 +287,11 @@ fn kubelet_config(
 }
 
 fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResponse) -> Result<ProxyConfig> {
-    let resolv_conf = args
-        .resolv_conf
-        .as_deref()
-        .map(files::read_to_string)
-        .transpose()
-        .context("invalid --resolv-conf")?;
+    if let (Some(file), false) = (&args.resolv_conf, args.teardown) {
+        files::read_to_string(file).context("invalid --resolv-conf")?;
+    }
+    let address =
+        |url: &http::Uri| Some(SocketAddrV4::new(url.host()?.parse().ok()?, url.port_u16().unwrap_or(443)));
     let components = args.switches.apply(response.components.clone());
     Ok(ProxyConfig {
         replaced: Replaced {
@@ -291,7 +306,9 @@ fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResp
         cluster_domain: response.cluster_domain.clone(),
         cluster_dns: cluster_dns(response)?,
         dns_listen: DNS_LISTEN,
-        upstream_dns: resolv_conf.as_deref().map(proxy::nameservers).unwrap_or_default(),
+        upstream_dns: Vec::new(),
+        resolv_conf: args.resolv_conf.clone(),
+        api_servers: servers(&args.server, response)?.iter().filter_map(address).collect(),
     })
 }
 

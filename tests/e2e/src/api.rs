@@ -41,6 +41,13 @@ impl Api {
         Api { url: self.url.clone(), tls, token: Some(token.to_owned()) }
     }
 
+    /// Returns a copy that authenticates with another certificate and key, in PEM.
+    #[must_use]
+    pub fn with_certificate(&self, certificate: &str, key: &str) -> Api {
+        let tls = ClientTls { identity: Some((certificate.to_owned(), key.to_owned())), ..self.tls.clone() };
+        Api { url: self.url.clone(), tls, token: None }
+    }
+
     /// Sends a request and expects it to succeed.
     pub fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
         let request = Request::builder().method(&method).uri(format!("{}{path}", self.url));

@@ -69,7 +69,7 @@ pub fn xebec(args: &[&str]) -> Result<Output> {
     run(Command::new(binary()?).args(args))
 }
 
-pub(crate) fn run(command: &mut Command) -> Result<Output> {
+pub fn run(command: &mut Command) -> Result<Output> {
     let output = command.output().context("failed to start xebec")?;
     Ok(output.into())
 }

@@ -1,6 +1,6 @@
 //! Pod network setup on the node: IP forwarding, the CNI bridge configuration and routes to the pod CIDRs of
 //! other nodes. Nodes on one link route directly and others through the overlay, like flannel's `vxlan` backend
-//! with `DirectRouting`.
+//! with `DirectRouting`. What another program removes is restored when the kernel reports it.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -13,17 +13,17 @@ use client::k8s_openapi::api::core::v1::Node;
 use client::kube::ResourceExt;
 use component_base::Task;
 use network::cni::{self, BridgeNetwork};
-use network::{Link, LinkError, Links, Namespace, Route, Subnet, overlay, sysctl};
+use network::{Address, Link, LinkError, Links, Namespace, NetworkChanges, Route, Subnet, overlay, sysctl};
 use tokio::sync::Notify;
 
 use crate::config::PodNetwork;
-use crate::context::NodeContext;
+use crate::context::{NodeContext, node_ref};
 use crate::cri::CriError;
+use crate::node::routes::{self, NextHops, Peer, Routes};
 
-/// The Node annotation with the subnet of its link. Two nodes must agree on whether they share a link, which
-/// neither can tell from its own subnet alone.
-pub(crate) const LINK_ANNOTATION: &str = "xebec.io/link-subnet";
-/// Interval at which routes are reconciled even if no Node has changed.
+/// Minimum interval between syncs, which coalesces the notifications of a burst of pods or of a link that returns.
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which routes are reconciled even if nothing is known to have changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 /// The CNI network name, which also names the directory of its IP allocations.
@@ -50,42 +50,34 @@ pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>, task: Tas
             notify.notify_one();
         }
     });
-    let mut state = State { node, bridge, mtu, configured: None, tunnels: None };
+    let host_changes = loop {
+        match task.report(NetworkChanges::open()) {
+            Some(changes) => break changes,
+            None => tokio::time::sleep(RETRY).await,
+        }
+    };
+    let mut state = State {
+        node,
+        bridge,
+        mtu,
+        configured: None,
+        tunnels: None,
+        ignored: BTreeMap::new(),
+        has_seen_gateway: false,
+    };
     loop {
-        let synced = task.report(state.sync(&nodes.list()).await);
-        let pause = if synced.is_some() { RESYNC_INTERVAL } else { RETRY };
-        // The timeout is the periodic resync.
-        let _ = tokio::time::timeout(pause, changed.notified()).await;
-    }
-}
-
-/// What the routes depend on in a Node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Peer {
-    pod_cidr: Option<Subnet>,
-    address: Option<Ipv4Addr>,
-    link: Option<Subnet>,
-}
-
-impl Peer {
-    fn of(node: &Node) -> Peer {
-        let link = node.annotations().get(LINK_ANNOTATION).and_then(|text| text.parse().ok());
-        Peer { pod_cidr: pod_cidr(node), address: internal_ip(node), link }
-    }
-
-    /// Returns whether `self` reaches `other` without a router. A node that has published no subnet
-    /// is looked for in the `local` subnets.
-    fn shares_link(&self, other: &Peer, local: &[Subnet]) -> bool {
-        let has = |subnet: &Subnet, peer: &Peer| peer.address.is_some_and(|address| subnet.contains(address));
-        match self.link.zip(other.link) {
-            Some((own, theirs)) => has(&own, other) && has(&theirs, self),
-            None => local.iter().any(|subnet| has(subnet, other)),
+        if task.report(state.sync(&nodes.list()).await).is_none() {
+            tokio::time::sleep(RETRY).await;
+            continue;
+        }
+        tokio::time::sleep(BATCH_INTERVAL).await;
+        tokio::select! {
+            () = changed.notified() => {}
+            () = host_changes.next() => {}
+            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
         }
     }
 }
-
-/// Node addresses by pod CIDR.
-type NextHops = BTreeMap<Subnet, Ipv4Addr>;
 
 struct State {
     node: Arc<NodeContext>,
@@ -95,22 +87,29 @@ struct State {
     configured: Option<BridgeNetwork>,
     /// The index of the overlay device, and the peers that this process has added to it.
     tunnels: Option<(u32, NextHops)>,
+    /// The Nodes without a route that have been reported.
+    ignored: BTreeMap<String, &'static str>,
+    /// Whether the CNI plugin has given the bridge its address.
+    has_seen_gateway: bool,
 }
 
 impl State {
     async fn sync(&mut self, nodes: &[Arc<Node>]) -> Result<(), Failure> {
         let node = self.node.clone();
         let config = &node.config;
-        let (me, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|one| one.name_any() == config.node_name);
-        let Some(own_cidr) = config.pod_cidr.or_else(|| pod_cidr(me.first()?)) else { return Ok(()) };
-        let me = Peer { pod_cidr: Some(own_cidr), address: Some(config.node_ip), link: config.link_subnet };
         let links = Links::open(None)?;
-        let local: Vec<Subnet> = links.addresses().await?.into_iter().map(|address| address.subnet).collect();
-        let (mut direct, mut tunneled) = (NextHops::new(), NextHops::new());
-        for other in others.into_iter().map(|other| Peer::of(other)) {
-            let hops = if me.shares_link(&other, &local) { &mut direct } else { &mut tunneled };
-            hops.extend(other.pod_cidr.filter(|cidr| *cidr != own_cidr).zip(other.address));
-        }
+        let (me, others): (Vec<_>, Vec<_>) = nodes.iter().partition(|one| one.name_any() == config.node_name);
+        let Some(own_cidr) = config.pod_cidr.or_else(|| Peer::of(me.first()?).pod_cidr) else {
+            // An earlier release may have left a route that keeps this node from its masters, and so from its Node.
+            return Ok(
+                delete_routes(&links, &links.routes().await?, |to| !config.cluster_cidr.covers(to)).await?
+            );
+        };
+        let me = Peer { pod_cidr: Some(own_cidr), address: Some(config.node_ip), link: config.link_subnet };
+        let addresses = links.addresses().await?;
+        let local: Vec<Subnet> = addresses.iter().map(|address| address.subnet).collect();
+        let Routes { direct, tunneled, ignored } = routes::plan(&me, &local, config.cluster_cidr, &others);
+        self.report_ignored(ignored);
 
         let link = links.link_of(config.node_ip).await.ok().filter(|(link, _)| link.name != "lo");
         let overhead = if tunneled.is_empty() { 0 } else { overlay::OVERHEAD };
@@ -136,20 +135,42 @@ impl State {
         for (destination, gateway) in direct.iter().filter(|(to, via)| !has_route(&existing, **to, **via)) {
             routed = routed.and(links.replace_route(*destination, Some(*gateway), None).await);
         }
-        // `xebec up` creates routes too, but none to a network of a node's size.
-        let is_stale = |route: &&Route| {
-            let to = &route.destination;
-            route.ours
-                && to.prefix() == own_cidr.prefix()
-                && !direct.contains_key(to)
-                && !tunneled.contains_key(to)
-        };
-        for route in existing.iter().filter(is_stale) {
-            routed = routed.and(links.delete_route(route.destination).await);
-        }
+        let is_stale = |to| !direct.contains_key(&to) && !tunneled.contains_key(&to);
+        routed = routed.and(delete_routes(&links, &existing, is_stale).await);
+        routed = routed.and(self.restore_gateway(&links, own_cidr, &addresses).await);
         self.resize_pods(&links, own_cidr, mtu).await?;
         configured?;
         Ok(routed?)
+    }
+
+    fn report_ignored(&mut self, ignored: BTreeMap<String, &'static str>) {
+        for (name, reason) in ignored.iter().filter(|(name, _)| !self.ignored.contains_key(*name)) {
+            tracing::warn!(node = name, reason, "not routing to the pods of a node");
+            let message =
+                format!("Not routing to the pods of this node: {reason}. Correct or delete the Node.");
+            self.node.events.warning(node_ref(name), "PodCIDRNotRouted", message);
+        }
+        self.ignored = ignored;
+    }
+
+    /// Gives the bridge back the pods' gateway address, which the CNI plugin would do only for the next pod.
+    async fn restore_gateway(
+        &mut self,
+        links: &Links,
+        own_cidr: Subnet,
+        addresses: &[Address],
+    ) -> Result<(), LinkError> {
+        let gateway = own_cidr.nth(1).and_then(|first| Subnet::new(first, own_cidr.prefix()).ok());
+        let (Some(bridge), Some(gateway)) = (links.find(&self.bridge).await?, gateway) else {
+            self.has_seen_gateway = false;
+            return Ok(());
+        };
+        match addresses.iter().find(|address| address.link == bridge.index) {
+            Some(address) => self.has_seen_gateway = address.subnet == gateway,
+            None if self.has_seen_gateway => links.add_address(&self.bridge, gateway).await?,
+            None => {}
+        }
+        Ok(())
     }
 
     async fn sync_tunnels(
@@ -211,6 +232,26 @@ impl State {
     }
 }
 
+/// Deletes the routes to other nodes whose destination `is_stale`.
+async fn delete_routes(
+    links: &Links,
+    existing: &[Route],
+    is_stale: impl Fn(Subnet) -> bool,
+) -> Result<(), LinkError> {
+    // `xebec up` creates routes too: a default route for its workers, and on its host those through its bridges.
+    let is_up_bridge = |link: &Link| link.kind == "bridge" && link.name.starts_with("xebec");
+    let mut result = Ok(());
+    for route in existing {
+        if !route.ours || route.destination.prefix() == 0 || !is_stale(route.destination) {
+            continue;
+        }
+        if !links.list().await?.iter().any(|link| route.link == Some(link.index) && is_up_bridge(link)) {
+            result = result.and(links.delete_route(route.destination).await);
+        }
+    }
+    result
+}
+
 fn has_route(existing: &[Route], destination: Subnet, gateway: Ipv4Addr) -> bool {
     existing
         .iter()
@@ -242,37 +283,4 @@ async fn stop_sandboxes_outside(node: &NodeContext, pod_cidr: Subnet) -> Result<
         }
     }
     Ok(())
-}
-
-fn pod_cidr(node: &Node) -> Option<Subnet> {
-    node.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()
-}
-
-fn internal_ip(node: &Node) -> Option<Ipv4Addr> {
-    let addresses = node.status.as_ref()?.addresses.as_ref()?;
-    addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn two_nodes_agree_on_whether_they_share_a_link() {
-        let peer = |text: &str| {
-            let link: Subnet = text.parse().expect("a valid CIDR");
-            Peer { pod_cidr: None, address: Some(link.address()), link: Some(link) }
-        };
-        for (a, b, expected) in [
-            ("10.0.0.1/24", "10.0.0.2/24", true),
-            ("10.0.0.1/24", "10.0.1.2/24", false),
-            ("10.0.0.1/16", "10.0.1.2/24", false),
-            ("10.0.0.1/32", "10.0.0.2/24", false),
-        ] {
-            let (a, b) = (peer(a), peer(b));
-            assert_eq!([a.shares_link(&b, &[]), b.shares_link(&a, &[])], [expected; 2], "{a:?} {b:?}");
-        }
-        let (own, unknown) = (peer("10.0.0.1/24"), Peer { link: None, ..peer("10.0.0.2/24") });
-        assert!(own.shares_link(&unknown, own.link.as_slice()));
-    }
 }

@@ -18,7 +18,7 @@ use crate::config::KubeletConfig;
 use crate::cri::{CriError, Readiness};
 use crate::eviction::thresholds::Pressure;
 use crate::node::machine::{MachineInfo, NodeResources, Reserved};
-use crate::node::network::LINK_ANNOTATION;
+use crate::node::routes::LINK_ANNOTATION;
 
 /// The Kubernetes version that the kubelet reports.
 const VERSION: &str = "v1.36.0";

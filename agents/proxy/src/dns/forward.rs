@@ -3,6 +3,8 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -31,7 +33,7 @@ pub(crate) enum Transport {
 
 /// The upstream resolvers.
 pub(crate) struct Forwarder {
-    upstreams: Vec<Upstream>,
+    upstreams: Mutex<Arc<[Upstream]>>,
     in_flight: Mutex<InFlight>,
 }
 
@@ -73,15 +75,24 @@ struct Upstream {
 }
 
 impl Upstream {
+    fn new(address: SocketAddr) -> Upstream {
+        let label = format!("probe-{:016x}", rand::random::<u64>());
+        let probe = Name::from_labels([label.as_bytes(), b"xebec-dns-loop"]).unwrap_or_default();
+        Upstream { address, probe, loops: AtomicBool::new(false), failed_at: Mutex::default() }
+    }
+
     fn is_unhealthy(&self) -> bool {
         self.failed_at.lock().is_some_and(|at| at.elapsed() < UNHEALTHY_FOR)
     }
 }
 
-/// Returns the configured upstreams, or else those in the node's resolv.conf, excluding this server's `own`
+/// Returns the configured upstreams, or else those in `file` or in the node's resolv.conf, excluding this server's `own`
 /// addresses.
-pub(crate) fn upstreams(configured: &[SocketAddr], own: &[Ipv4Addr]) -> Vec<SocketAddr> {
+pub(crate) fn upstreams(configured: &[SocketAddr], file: Option<&Path>, own: &[Ipv4Addr]) -> Vec<SocketAddr> {
     let mut found = configured.to_vec();
+    if let (true, Some(file)) = (found.is_empty(), file) {
+        found = nameservers(&std::fs::read_to_string(file).unwrap_or_default());
+    }
     if found.is_empty() {
         found = nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
         if found.iter().all(|server| server.ip().is_loopback()) {
@@ -100,7 +111,7 @@ pub(crate) fn upstreams(configured: &[SocketAddr], own: &[Ipv4Addr]) -> Vec<Sock
 }
 
 /// Returns the nameservers in the contents of a `resolv.conf`.
-pub fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
+fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
     let lines = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
     lines.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).map(|ip| SocketAddr::new(ip, 53)).collect()
 }
@@ -108,17 +119,29 @@ pub fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
 impl Forwarder {
     /// Creates a forwarder for `upstreams`, in order of preference.
     pub(crate) fn new(upstreams: Vec<SocketAddr>) -> Forwarder {
-        let probe = |address| {
-            let label = format!("probe-{:016x}", rand::random::<u64>());
-            let probe = Name::from_labels([label.as_bytes(), b"xebec-dns-loop"]).unwrap_or_default();
-            Upstream { address, probe, loops: AtomicBool::new(false), failed_at: Mutex::default() }
-        };
-        Forwarder { upstreams: upstreams.into_iter().map(probe).collect(), in_flight: Mutex::default() }
+        Forwarder {
+            upstreams: Mutex::new(upstreams.into_iter().map(Upstream::new).collect()),
+            in_flight: Mutex::default(),
+        }
+    }
+
+    fn current(&self) -> Arc<[Upstream]> {
+        self.upstreams.lock().clone()
+    }
+
+    /// Replaces the upstreams, unless they are the same, and probes them for loops.
+    pub(crate) async fn set_upstreams(&self, addresses: Vec<SocketAddr>) {
+        if self.current().iter().map(|upstream| &upstream.address).eq(&addresses) {
+            return;
+        }
+        tracing::info!(upstreams = ?addresses, "the host's name servers changed");
+        *self.upstreams.lock() = addresses.into_iter().map(Upstream::new).collect();
+        self.probe_loops().await;
     }
 
     /// Sends each upstream its loop detection query. The responses are irrelevant.
     pub(crate) async fn probe_loops(&self) {
-        for upstream in &self.upstreams {
+        for upstream in self.current().iter() {
             let mut question = Message::new(rand::random(), MessageType::Query, OpCode::Query);
             question.metadata.recursion_desired = true;
             question.add_query(Query::query(upstream.probe.clone(), RecordType::HINFO));
@@ -130,7 +153,8 @@ impl Forwarder {
 
     /// Returns whether `name` is a loop detection probe, and if so disables the upstream that it was sent to.
     pub(crate) fn is_own_probe(&self, name: &Name) -> bool {
-        let own = self.upstreams.iter().find(|upstream| upstream.probe.eq_ignore_root(name));
+        let upstreams = self.current();
+        let own = upstreams.iter().find(|upstream| upstream.probe.eq_ignore_root(name));
         if let Some(upstream) = own
             && !upstream.loops.swap(true, Ordering::Relaxed)
         {
@@ -143,7 +167,8 @@ impl Forwarder {
     /// queries are in flight.
     pub(crate) async fn forward(&self, question: &[u8], origin: Origin) -> Option<Vec<u8>> {
         let _slot = self.take_slot(origin.address)?;
-        let usable = self.upstreams.iter().filter(|upstream| !upstream.loops.load(Ordering::Relaxed));
+        let upstreams = self.current();
+        let usable = upstreams.iter().filter(|upstream| !upstream.loops.load(Ordering::Relaxed));
         let (silent, others): (Vec<_>, Vec<_>) = usable.partition(|upstream| upstream.is_unhealthy());
         for upstream in others.into_iter().chain(silent) {
             let result = query_upstream(upstream.address, question, origin.transport).await;
@@ -159,8 +184,8 @@ impl Forwarder {
     }
 
     #[cfg(test)]
-    pub(super) fn probes(&self) -> impl Iterator<Item = &Name> {
-        self.upstreams.iter().map(|upstream| &upstream.probe)
+    pub(super) fn probes(&self) -> Vec<Name> {
+        self.current().iter().map(|upstream| upstream.probe.clone()).collect()
     }
 
     /// Gives a slot to a client that holds fewer than are free, so that a pod that floods the server leaves half to others.
@@ -176,7 +201,7 @@ impl Forwarder {
 
     /// Returns whether any upstream is usable.
     pub(crate) fn has_upstream(&self) -> bool {
-        self.upstreams.iter().any(|upstream| !upstream.loops.load(Ordering::Relaxed))
+        self.current().iter().any(|upstream| !upstream.loops.load(Ordering::Relaxed))
     }
 }
 

@@ -63,6 +63,11 @@ impl Dns {
         change(&mut self.zone.write());
     }
 
+    /// Forwards to `upstreams` from now on.
+    pub(crate) async fn set_upstreams(&self, upstreams: Vec<SocketAddr>) {
+        self.forwarder.set_upstreams(upstreams).await;
+    }
+
     /// Serves until `stop` is canceled.
     pub(crate) async fn serve(self: Arc<Dns>, listeners: Listeners, stop: CancellationToken) {
         let tasks = TaskTracker::new();

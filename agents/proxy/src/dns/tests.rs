@@ -211,18 +211,27 @@ async fn oversized_udp_response_is_truncated() {
 #[tokio::test]
 async fn looping_upstream_is_disabled() {
     let forwarder = Forwarder::new(vec![upstream().await]);
-    let probe = forwarder.probes().next().cloned().expect("a probe");
+    let probe = forwarder.probes().pop().expect("a probe");
     let dns = Dns::new(zone(), forwarder);
     let outside = Name::from_ascii("example.org.").expect("a name");
     assert_eq!(resolve(&dns, &probe, RecordType::HINFO).await.0, ResponseCode::Refused);
     assert_eq!(resolve(&dns, &outside, RecordType::A).await.0, ResponseCode::Refused);
 }
 
+#[tokio::test]
+async fn name_servers_may_arrive_late() {
+    let dns = Dns::new(zone(), Forwarder::new(Vec::new()));
+    let outside = Name::from_ascii("example.org.").expect("a name");
+    assert_eq!(resolve(&dns, &outside, RecordType::A).await.0, ResponseCode::Refused);
+    dns.set_upstreams(vec![upstream().await]).await;
+    assert_eq!(resolve(&dns, &outside, RecordType::A).await.0, ResponseCode::NoError);
+}
+
 #[test]
 fn own_address_is_not_an_upstream() {
     let own = Ipv4Addr::new(169, 254, 20, 10);
     let other: SocketAddr = "192.0.2.1:53".parse().expect("an address");
-    assert_eq!(upstreams(&[(own, 53).into(), other], &[own]), [other]);
+    assert_eq!(upstreams(&[(own, 53).into(), other], None, &[own]), [other]);
 }
 
 #[test]

@@ -25,6 +25,8 @@ fn state() -> State {
         cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
         dns_listen: Ipv4Addr::new(169, 254, 20, 10),
         upstream_dns: Vec::new(),
+        resolv_conf: None,
+        api_servers: Vec::new(),
         replaced: Default::default(),
     };
     State::new(config, "cni0".into())

@@ -36,6 +36,8 @@ pub(crate) fn config(upstream_dns: Vec<SocketAddr>) -> Outcome<ProxyConfig> {
         cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
         dns_listen: Ipv4Addr::new(169, 254, 20, 10),
         upstream_dns,
+        resolv_conf: None,
+        api_servers: Vec::new(),
         replaced: Default::default(),
     })
 }

@@ -313,6 +313,13 @@ fn check_own_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError
         return Err(request.forbidden(message));
     }
     let Some(new) = &request.object else { return Ok(()) };
+    // Upstream allows this. Other nodes route the CIDR to this one, so only the allocator may choose it.
+    let stored = request.old_object.as_deref().unwrap_or(&Value::Null);
+    if ["podCIDR", "podCIDRs"].iter().any(|field| !is_same(&new["spec"][field], &stored["spec"][field])) {
+        return Err(
+            request.forbidden(format_args!("node {} is not allowed to set spec.podCIDR", quote(node)))
+        );
+    }
     let source = &new["spec"]["configSource"];
     match (request.operation, request.old_object.as_deref()) {
         (Operation::Create, _) => {

@@ -23,6 +23,8 @@ use crate::request::info::RequestInfo;
 use crate::response::HandlerResult;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of a Service's endpoints that one request tries. Each costs a read of its pod.
+const ENDPOINTS_TRIED_MAX: usize = 16;
 
 /// The target in a proxy path: `name`, `name:port` or `scheme:name:port`.
 #[derive(Debug, PartialEq, Eq)]
@@ -102,7 +104,16 @@ async fn to_pod(resource: &ResourceRequest<'_>, request: Request<Body>) -> Handl
     if ip.is_empty() {
         return Err(ApiError::bad_request(format!("pod {} does not have an address", destination.name)));
     }
-    forward(resource, ip, port, pod["spec"]["nodeName"].as_str(), destination.tls, request).await
+    if has_finished(&pod) {
+        let message = format!("pod {} has finished, and no longer has its address", destination.name);
+        return Err(ApiError::bad_request(message));
+    }
+    forward(resource, ip, port, Some(&pod), destination.tls, request).await
+}
+
+/// A finished pod keeps `status.podIP`, although its node gives that address to other pods.
+fn has_finished(pod: &Value) -> bool {
+    matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
 }
 
 /// Returns the first port of the first container that declares one.
@@ -138,11 +149,18 @@ async fn to_service(resource: &ResourceRequest<'_>, request: Request<Body>) -> H
     let endpoints = resource.read(resource.stored_kind("", "endpoints")?, destination.name).await?;
     let found = addresses(&endpoints, port_name);
     let pick = usize::try_from(registry.random() % found.len().max(1) as u64).unwrap_or_default();
-    let Some((ip, port, node)) = found.get(pick) else {
-        let reason = format!("no endpoints available for service {:?}", resource.name());
-        return Err(ApiError::service_unavailable(reason));
-    };
-    forward(resource, ip, *port, *node, destination.tls, request).await
+    let pods = resource.stored_kind("", "pods")?;
+    // As upstream, an endpoint counts only if a pod of this namespace has its address.
+    for (ip, port, name) in found.iter().cycle().skip(pick).take(found.len().min(ENDPOINTS_TRIED_MAX)) {
+        let pod = match resource.read(pods, name).await {
+            Err(error) if error.code == 404 => continue,
+            pod => pod?,
+        };
+        if pod["status"]["podIP"] == *ip && !has_finished(&pod) {
+            return forward(resource, ip, *port, Some(&pod), destination.tls, request).await;
+        }
+    }
+    Err(ApiError::service_unavailable(format!("no endpoints available for service {:?}", resource.name())))
 }
 
 /// Resolves a Service port, given by name or number, to the name used in the Service's Endpoints.
@@ -158,8 +176,8 @@ fn port_name<'a>(service: &'a Value, destination: &'a str) -> Result<&'a str, Ap
     }
 }
 
-/// Returns the ready addresses in `endpoints` that expose the named port, and their nodes.
-fn addresses<'a>(endpoints: &'a Value, port_name: &str) -> Vec<(&'a str, u16, Option<&'a str>)> {
+/// Returns the ready addresses in `endpoints` that expose the named port, and the names of their pods.
+fn addresses<'a>(endpoints: &'a Value, port_name: &str) -> Vec<(&'a str, u16, &'a str)> {
     let mut found = Vec::new();
     for subset in items(&endpoints["subsets"]) {
         let named = items(&subset["ports"])
@@ -167,20 +185,19 @@ fn addresses<'a>(endpoints: &'a Value, port_name: &str) -> Vec<(&'a str, u16, Op
             .find(|port| port["name"].as_str().unwrap_or_default() == port_name);
         let number = named.and_then(|port| port["port"].as_u64()).and_then(|port| u16::try_from(port).ok());
         let ready = items(&subset["addresses"]).iter();
-        found
-            .extend(ready.filter_map(|address| {
-                Some((address["ip"].as_str()?, number?, address["nodeName"].as_str()))
-            }));
+        found.extend(ready.filter_map(|address| {
+            Some((address["ip"].as_str()?, number?, address["targetRef"]["name"].as_str()?))
+        }));
     }
     found
 }
 
-/// Proxies a request to `ip:port`, which is a pod on `node` if that is set, without presenting any credentials.
+/// Proxies a request to `ip:port`, which is an address of `pod` if that is set, without presenting any credentials.
 async fn forward(
     resource: &ResourceRequest<'_>,
     ip: &str,
     port: u16,
-    node: Option<&str>,
+    pod: Option<&Value>,
     tls: bool,
     request: Request<Body>,
 ) -> HandlerResult {
@@ -188,8 +205,14 @@ async fn forward(
     let Some(allowed) = ip.parse().ok().filter(|ip| is_routable(*ip)) else {
         return Err(ApiError::bad_request("address not allowed"));
     };
+    let node = pod.and_then(|pod| pod["spec"]["nodeName"].as_str());
+    let destination = Destination {
+        address: SocketAddr::new(allowed, port).to_string(),
+        node: node.map(str::to_owned),
+        pod: pod.map(|pod| (object::namespace(pod).to_owned(), object::name(pod).to_owned())),
+    };
     let permit = resource.server.dial_permit(&resource.call.user, node.unwrap_or(ip)).await?;
-    let dial = dial(&resource.server.egress, SocketAddr::new(allowed, port), node, tls);
+    let dial = dial(&resource.server.egress, destination, tls);
     let dialed = tokio::time::timeout(DIAL_TIMEOUT, Box::pin(dial)).await;
     drop(permit);
     let unreachable = |reason: &dyn std::fmt::Display| {
@@ -204,13 +227,7 @@ async fn forward(
     node_proxy::forward_over(stream, &resource.server.tasks, &format!("{ip}:{port}"), &target, request).await
 }
 
-async fn dial(
-    egress: &Egress,
-    address: SocketAddr,
-    node: Option<&str>,
-    tls: bool,
-) -> Result<Stream, BoxError> {
-    let destination = Destination { address: address.to_string(), node: node.map(str::to_owned) };
+async fn dial(egress: &Egress, destination: Destination, tls: bool) -> Result<Stream, BoxError> {
     if !tls {
         return Ok(egress.dial(&destination).await?);
     }
@@ -249,11 +266,11 @@ mod tests {
         assert_eq!(port_name(&service, "http"), Ok("http"));
         assert_eq!(port_name(&service, "81").map_err(|error| error.code), Err(503));
         let endpoints = json!({"subsets": [
-            {"addresses": [{"ip": "a"}, {"ip": "b", "nodeName": "n"}], "ports": [{"name": "http", "port": 8080}]},
+            {"addresses": [{"ip": "a"}, {"ip": "b", "targetRef": {"name": "p"}}], "ports": [{"name": "http", "port": 8080}]},
             {"notReadyAddresses": [{"ip": "c"}], "ports": [{"name": "http", "port": 8080}]},
             {"addresses": [{"ip": "d"}], "ports": [{"name": "other", "port": 1}]},
         ]});
-        assert_eq!(addresses(&endpoints, "http"), [("a", 8080, None), ("b", 8080, Some("n"))]);
+        assert_eq!(addresses(&endpoints, "http"), [("b", 8080, "p")]);
         assert!(addresses(&endpoints, "").is_empty());
         let reachable = |ip: &str| ip.parse().is_ok_and(is_routable);
         assert!(reachable("10.244.0.5") && reachable("fd00::1"));

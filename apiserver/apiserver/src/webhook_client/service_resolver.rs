@@ -60,7 +60,7 @@ impl ServiceReference {
         };
         if service["spec"]["type"] == "ExternalName" {
             let name = service["spec"]["externalName"].as_str().unwrap_or_default();
-            return Ok(Destination { address: format!("{name}:{}", self.port), node: None });
+            return Ok(Destination { address: format!("{name}:{}", self.port), node: None, pod: None });
         }
         let port =
             items(&service["spec"]["ports"]).iter().find(|port| port["port"] == self.port && is_tcp(port));
@@ -103,7 +103,7 @@ fn ready_addresses(slice: &Value, port_name: &str) -> Vec<Destination> {
         .filter_map(|endpoint| {
             let ip = endpoint["addresses"][0].as_str()?.parse().ok().filter(|ip| is_routable(*ip))?;
             let node = endpoint["nodeName"].as_str().map(str::to_owned);
-            Some(Destination { address: SocketAddr::new(ip, port).to_string(), node })
+            Some(Destination { address: SocketAddr::new(ip, port).to_string(), node, pod: None })
         })
         .collect()
 }

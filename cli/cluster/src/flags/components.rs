@@ -54,6 +54,10 @@ pub struct ComponentArgs {
     /// addresses of its bridge].
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     load_balancer_pool: Vec<String>,
+    /// Addresses that Services may list in spec.externalIPs, as a CIDR or FIRST-LAST. Can be repeated. Saved, and
+    /// inherited by joining masters [default: none].
+    #[arg(long, value_name = "RANGE", value_delimiter = ',')]
+    allowed_external_ips: Vec<String>,
 }
 
 impl ComponentArgs {
@@ -77,6 +81,12 @@ impl ComponentArgs {
                 "--load-balancer-pool has no effect with --disable load-balancer or --cloud-provider external; omit it"
             );
         }
+        if !self.allowed_external_ips.is_empty() {
+            let ranges = self.allowed_external_ips.iter().filter(|text| *text != "none");
+            let ranges = ranges
+                .map(|text| bounds(text).with_context(|| format!("invalid --allowed-external-ips {text}")));
+            components.allowed_external_ips = ranges.collect::<Result<_>>()?;
+        }
         let taken = [networking.service_cidr.clone(), networking.pod_cidr.clone()].into_iter();
         for text in taken.chain(vip.map(|vip| vip.to_string())) {
             let taken = bounds(&text)?;
@@ -96,22 +106,19 @@ fn bounds(text: &str) -> Result<RangeInclusive<Ipv4Addr>> {
     ensure!(!text.contains(':'), "IPv6 is not supported");
     if text.contains('/') {
         let subnet: Subnet = text.parse()?;
-        let hosts = u32::MAX.checked_shr(subnet.prefix().into()).unwrap_or(0);
-        return Ok(subnet.network()..=Ipv4Addr::from_bits(subnet.network().to_bits() | hosts));
+        return Ok(subnet.network()..=subnet.last());
     }
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let address =
         |text: &str| text.parse::<Ipv4Addr>().ok().context("expected a CIDR, an address or FIRST-LAST");
-    Ok(address(first)?..=address(last)?)
+    let (first, last) = (address(first)?, address(last)?);
+    ensure!(first <= last, "the first address is after the last");
+    Ok(first..=last)
 }
 
 fn range(text: &str) -> Result<RangeInclusive<Ipv4Addr>> {
     let range = bounds(text)?;
-    let span = range
-        .end()
-        .to_bits()
-        .checked_sub(range.start().to_bits())
-        .context("the first address is after the last")?;
+    let span = range.end().to_bits() - range.start().to_bits();
     ensure!(span < RANGE_SIZE_MAX, "a range may have at most {RANGE_SIZE_MAX} addresses");
     Ok(range)
 }

@@ -21,6 +21,7 @@ mod fixtures;
 mod ha;
 mod heavy_workloads;
 mod history;
+mod host_network;
 mod judges;
 mod kubelet;
 mod membership;
@@ -59,6 +60,7 @@ fn main() -> ExitCode {
         Group::new(containers::SCENARIOS),
         Group::new(applications::SCENARIOS),
         Group::new(networking::SCENARIOS),
+        Group::new(host_network::SCENARIOS),
         Group::new(csi::SCENARIOS),
         Group::new(stress::SCENARIOS),
         Group::new(examples::SCENARIOS),
@@ -89,11 +91,13 @@ fn main() -> ExitCode {
         Group::new(metrics::SCENARIOS),
         Group::new(admission::SCENARIOS),
         Group::new(heavy_workloads::SCENARIOS),
+        Group::new(tenants::ADDRESS_SCENARIOS),
         Group::new(tenants::SCENARIOS).serial(),
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(host_network::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

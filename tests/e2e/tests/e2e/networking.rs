@@ -22,12 +22,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Returns whether the pod `from` gets a response from `url` within a second.
-fn reaches(kubectl: &Kubectl, from: &str, url: &str) -> Result<bool> {
+pub(crate) fn reaches(kubectl: &Kubectl, from: &str, url: &str) -> Result<bool> {
     let script = format!("timeout 1 wget -qO- {url} || echo unreachable");
     Ok(kubectl.ok(&["exec", from, "--", "sh", "-c", &script])?.contains("busybox"))
 }
 
-fn wait_for_reachability(kubectl: &Kubectl, from: &str, url: &str, expected: bool) -> Result<()> {
+pub(crate) fn wait_for_reachability(kubectl: &Kubectl, from: &str, url: &str, expected: bool) -> Result<()> {
     eventually(&format!("{from} reaches {url}: {expected}"), TIMEOUT, || {
         ensure!(reaches(kubectl, from, url)? == expected);
         Ok(())

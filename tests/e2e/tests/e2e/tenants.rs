@@ -1,6 +1,7 @@
 //! One tenant runs every known attack at once, helped by accounts without any role, and neither the cluster nor
 //! another tenant notices.
 
+mod addresses;
 mod attacks;
 mod tenant;
 
@@ -21,6 +22,12 @@ use crate::heavy_workloads::Suite;
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[Scenario { name: "tenants::all_attacks_at_once", run: all_attacks_at_once }];
+
+/// These measure nothing, so they can run beside other groups.
+pub(crate) const ADDRESS_SCENARIOS: &[Scenario] = &[Scenario {
+    name: "tenants::attacks_with_addresses_and_node_identities",
+    run: addresses::attacks_with_addresses_and_node_identities,
+}];
 
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] =
     &[Scenario { name: "tenants::attacks_beside_heavy_use", run: attacks_beside_heavy_use }];
