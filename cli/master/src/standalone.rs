@@ -32,7 +32,7 @@ use crate::master_tokens::MasterTokens;
 use crate::node;
 
 /// The IDs of the flags that do not apply to a master of `xebec up`.
-pub(crate) const FLAGS: [&str; 19] = [
+pub(crate) const FLAGS: [&str; 20] = [
     "name",
     "address",
     "new_cluster",

@@ -37,7 +37,7 @@ fn sh(script: &str) -> Result<String> {
 
 fn sh_in(netns: &str, script: &str) -> Result<String> {
     let namespace = format!("--net=/run/netns/{netns}");
-    run(Command::new("nsenter").args([&namespace, "sh", "-ec", script]))?
+    run(Command::new("nsenter").args([namespace.as_str(), "sh", "-ec", script]))?
         .ok()
         .with_context(|| script.to_owned())
 }
@@ -237,7 +237,7 @@ fn firewalld() -> Result<()> {
     eventually("the bus is up", TIMEOUT, || sh("test -S /run/dbus/system_bus_socket"))?;
     let start = |netns: &str| {
         let daemon = Command::new("nsenter")
-            .args([&format!("--net={netns}"), "firewalld", "--nofork", "--nopid"])
+            .args([format!("--net={netns}").as_str(), "firewalld", "--nofork", "--nopid"])
             .spawn()?;
         let daemon = ChildGuard(daemon);
         eventually("firewalld runs", TIMEOUT, || sh("firewall-cmd --state"))?;
@@ -288,7 +288,7 @@ fn address_and_name_servers_change() -> Result<()> {
     far.start(&[], &[])?;
     wait_for_value(&kubectl, &["node", "far"], address, "203.0.113.3")?;
     eventually("the master reaches the kubelet", TIMEOUT, || {
-        kubectl.ok(&["get", "--raw", "/api/v1/nodes/far/proxy/pods"])
+        kubectl.ok(&["get", "--raw", "/api/v1/nodes/far/proxy/metrics"])
     })
     .map(drop)
 }
