@@ -32,7 +32,7 @@ use crate::master_tokens::MasterTokens;
 use crate::node;
 
 /// The IDs of the flags that do not apply to a master of `xebec up`.
-pub(crate) const FLAGS: [&str; 19] = [
+pub(crate) const FLAGS: [&str; 20] = [
     "name",
     "address",
     "new_cluster",
@@ -52,6 +52,7 @@ pub(crate) const FLAGS: [&str; 19] = [
     "disable",
     "cloud_provider",
     "load_balancer_pool",
+    "allowed_external_ips",
 ];
 /// The value that removes a saved setting.
 const NONE: &str = "none";

@@ -22,6 +22,7 @@ mod fixtures;
 mod ha;
 mod heavy_workloads;
 mod history;
+mod host_network;
 mod judges;
 mod kubelet;
 mod membership;
@@ -62,6 +63,7 @@ fn main() -> ExitCode {
         Group::new(applications::SCENARIOS),
         Group::new(networking::SCENARIOS),
         Group::new(doctor::SCENARIOS),
+        Group::new(host_network::SCENARIOS),
         Group::new(csi::SCENARIOS),
         Group::new(stress::SCENARIOS),
         Group::new(examples::SCENARIOS),
@@ -94,6 +96,7 @@ fn main() -> ExitCode {
         Group::new(admission::SCENARIOS),
         Group::new(heavy_workloads::SCENARIOS),
         Group::new(node::SERIAL_SCENARIOS).serial(),
+        Group::new(tenants::ADDRESS_SCENARIOS),
         Group::new(tenants::SCENARIOS).serial(),
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
         Group::new(doctor::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(host_network::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(node::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
