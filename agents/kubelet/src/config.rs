@@ -24,6 +24,10 @@ pub struct KubeletConfig {
     pub node_name: String,
     /// The Node's InternalIP, at which masters connect to the kubelet.
     pub node_ip: Ipv4Addr,
+    /// The Node's ExternalIP, if it has one.
+    pub external_ip: Option<Ipv4Addr>,
+    /// The ID of the key that signs ServiceAccount tokens, once known. Pods get new tokens when it changes.
+    pub token_key: watch::Receiver<Option<String>>,
     /// The subnet in which the node reaches others without a router. Traffic to any other node is encapsulated.
     pub link_subnet: Option<Subnet>,
     /// Labels to register the Node with, in addition to the well-known ones.
@@ -172,6 +176,8 @@ impl KubeletConfig {
         KubeletConfig {
             node_name: node_name.into(),
             node_ip,
+            external_ip: None,
+            token_key: watch::channel(None).1,
             link_subnet: None,
             node_labels: BTreeMap::new(),
             node_taints: Vec::new(),

@@ -1,6 +1,6 @@
 //! Proxy configuration, validated by the CLI. The upstream counterpart is `KubeProxyConfiguration`.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use network::Subnet;
 
@@ -22,11 +22,24 @@ pub struct ProxyConfig {
     /// The link-local address, such as 169.254.20.10, that the proxy assigns to the loopback interface and
     /// serves DNS on.
     pub dns_listen: Ipv4Addr,
+    /// The port of the API servers, if known. Like the other ports of the control plane, it takes no external IPs.
+    pub api_port: Option<u16>,
+    /// The names that cluster DNS treats specially.
+    pub dns_overrides: DnsOverrides,
     /// Upstream resolvers for names outside the cluster domain. If empty, the node's `/etc/resolv.conf` is
     /// used.
     pub upstream_dns: Vec<SocketAddr>,
     /// The duties that other programs perform instead.
     pub replaced: Replaced,
+}
+
+/// Exceptions to the forwarding of names outside the cluster. A name may be listed several times.
+#[derive(Clone, Debug, Default)]
+pub struct DnsOverrides {
+    /// Names with their addresses.
+    pub hosts: Vec<(String, IpAddr)>,
+    /// Domains with their name servers, in order of preference.
+    pub stub_domains: Vec<(String, SocketAddr)>,
 }
 
 /// The duties of the proxy that another program can take over. By default none is.

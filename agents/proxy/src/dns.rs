@@ -3,6 +3,7 @@
 
 mod address;
 mod forward;
+mod overrides;
 mod records;
 mod server;
 #[cfg(test)]
@@ -12,6 +13,7 @@ mod zone;
 pub(crate) use address::remove_from_loopback;
 pub use forward::nameservers;
 pub(crate) use forward::{Forwarder, upstreams};
+pub(crate) use overrides::Overrides;
 pub(crate) use records::service_records;
 pub(crate) use server::{Dns, Listeners};
 pub(crate) use zone::Zone;

@@ -8,6 +8,14 @@ use crate::nft::NftError;
 /// An error from starting or tearing down the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
+    /// A DNS host entry or stub domain cannot work.
+    #[error("invalid DNS host entry or stub domain {name:?}: {reason}")]
+    DnsOverride {
+        /// The host or domain.
+        name: String,
+        /// What is wrong with it.
+        reason: &'static str,
+    },
     /// An nftables operation failed.
     #[error("failed to use nftables")]
     Nft(#[from] NftError),

@@ -31,7 +31,7 @@ pub mod ruleset;
 mod service_rules;
 mod sync;
 
-pub use config::{ProxyConfig, Replaced};
+pub use config::{DnsOverrides, ProxyConfig, Replaced};
 pub use dns::nameservers;
 pub use error::ProxyError;
 pub use sync::{run, teardown};

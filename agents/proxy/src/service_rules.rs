@@ -225,7 +225,9 @@ impl ServicePortPlan<'_> {
     /// Returns the external frontends.
     fn external_frontends(&self) -> Vec<(Frontend, Origin)> {
         let at = |address, port| Frontend { address, protocol: self.protocol, port };
-        let is_reserved = self.protocol == Protocol::Tcp && CONTROL_PLANE_PORTS.contains(&self.number);
+        let is_reserved = self.protocol == Protocol::Tcp
+            && (CONTROL_PLANE_PORTS.contains(&self.number)
+                || self.context.config.api_port == Some(self.number));
         let addresses = self.spec.external_ips.iter().filter(|_| !is_reserved).flatten();
         let addresses = addresses.filter_map(|text| text.parse().ok());
         let mut found: Vec<(Frontend, Origin)> =

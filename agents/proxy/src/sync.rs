@@ -90,7 +90,8 @@ pub async fn run(
 
     let own = [config.dns_listen, config.cluster_dns];
     let forwarder = Forwarder::new(upstreams(&config.upstream_dns, &own));
-    let dns = Arc::new(Dns::new(Zone::new(domain, config.cluster_dns), forwarder));
+    let overrides = crate::dns::Overrides::new(&config.dns_overrides, &domain, &own)?;
+    let dns = Arc::new(Dns::new(Zone::new(domain, config.cluster_dns), forwarder).with_overrides(overrides));
     let syncer = Syncer::new(config.clone(), &informers, dns.clone(), table);
     let balanced = syncer.published.subscribe();
     let (events, writer) =

@@ -23,6 +23,8 @@ fn context() -> NodeContext {
             cluster_domain: "cluster.local".to_owned(),
             cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
             dns_listen: Ipv4Addr::new(169, 254, 20, 10),
+            api_port: Some(7443),
+            dns_overrides: Default::default(),
             upstream_dns: Vec::new(),
             replaced: Default::default(),
         },
@@ -327,7 +329,9 @@ fn external_addresses_cannot_capture_cluster_ips_or_pod_ips() {
 #[test]
 fn external_ips_cannot_capture_the_control_plane() {
     let master = Ipv4Addr::new(10, 77, 0, 2);
-    for (port, wanted) in [(2380, &[][..]), (6443, &[]), (10250, &[]), (443, &["10.244.1.2:8080"])] {
+    for (port, wanted) in
+        [(2380, &[][..]), (6443, &[]), (7443, &[]), (10250, &[]), (443, &["10.244.1.2:8080"])]
+    {
         let thief = service(json!({ "externalIPs": [master], "ports": [{ "name": "http", "port": port }] }));
         let rules = ruleset(thief, &[("10.244.1.2", "n1", json!({}))]);
         check(&rules, at(master, port), wanted);

@@ -33,8 +33,12 @@ impl Admission {
     }
 
     /// Replaces the configuration of the PodSecurity plugin.
-    pub fn with_pod_security(mut self, config: PodSecurityConfig) -> Self {
-        let configured = Arc::new(PodSecurity(config));
+    pub fn with_pod_security(self, config: PodSecurityConfig) -> Self {
+        self.with_replaced(Arc::new(PodSecurity(config)))
+    }
+
+    /// Puts `configured` in the place of the plugin with the same name.
+    pub fn with_replaced(mut self, configured: Arc<dyn Plugin>) -> Self {
         if let Some(plugin) = self.plugins.iter_mut().find(|plugin| plugin.name() == configured.name()) {
             *plugin = configured;
         }

@@ -28,6 +28,7 @@ pub use chain::Admission;
 pub use diagnostics::Diagnostics;
 pub use plugin::{Authorize, Plugin};
 pub use plugins::built_in_plugins;
+pub use plugins::default_toleration_seconds::DefaultTolerationSeconds;
 pub use plugins::node_restriction::node_may_set_label;
 pub use plugins::pod_security::config::{PodSecurityConfig, PodSecurityConfigError};
 pub use plugins::priority::system_priority_classes;

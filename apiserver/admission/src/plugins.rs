@@ -5,7 +5,7 @@ mod certificate_signing;
 mod certificate_subject_restriction;
 mod default_ingress_class;
 mod default_storage_class;
-mod default_toleration_seconds;
+pub(crate) mod default_toleration_seconds;
 mod limit_ranger;
 mod namespace_lifecycle;
 pub(crate) mod node_restriction;
@@ -34,7 +34,7 @@ pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
         Arc::new(taint_nodes_by_condition::TaintNodesByCondition),
         Arc::new(pod_security::PodSecurity::default()),
         Arc::new(priority::Priority),
-        Arc::new(default_toleration_seconds::DefaultTolerationSeconds),
+        Arc::new(default_toleration_seconds::DefaultTolerationSeconds::default()),
         Arc::new(default_storage_class::DefaultStorageClass),
         Arc::new(default_ingress_class::DefaultIngressClass),
         Arc::new(storage_object_in_use_protection::StorageObjectInUseProtection),

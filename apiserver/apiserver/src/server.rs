@@ -109,9 +109,6 @@ pub enum StartError {
     /// The server could not work under its limits.
     #[error(transparent)]
     Limits(#[from] LimitsError),
-    /// The ServiceAccount signing key is invalid.
-    #[error("invalid ServiceAccount signing key")]
-    Tokens(#[source] auth::KeyError),
 }
 
 /// A running API server. Dropping it does not stop it: call [`ApiServer::shutdown`].
@@ -128,7 +125,7 @@ impl ApiServer {
     pub async fn start(config: ApiServerConfig) -> Result<ApiServer, StartError> {
         config.limits.validate()?;
         let tls = config.tls.into_rustls().map_err(StartError::Tls)?;
-        let verifier = config.tokens.verifier().map_err(StartError::Tokens)?;
+        let verifier = config.tokens.verifier();
         let mut listeners = Vec::new();
         for address in config.listeners {
             let bound = TcpListener::bind(address).await;

@@ -11,6 +11,7 @@ pub mod master_join;
 pub mod multi_host;
 pub mod preflight;
 pub mod recovery;
+pub mod relocation;
 pub mod restore;
 pub mod wiped_master_rejoin;
 pub mod worker_join;

@@ -7,4 +7,5 @@ pub mod certificates;
 pub mod members;
 pub mod secrets_encrypt;
 pub mod store_gateway;
+pub mod token_key_rotation;
 pub mod tokens;

@@ -54,9 +54,23 @@ pub struct Components {
     pub cloud_provider: CloudProvider,
     /// The addresses for LoadBalancer Services. If there are none, the nodes' own are used.
     pub load_balancer_pool: Vec<RangeInclusive<Ipv4Addr>>,
+    /// The NodePort range, unless it is the default; see [`Components::node_ports`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_port_range: Option<RangeInclusive<u16>>,
+    /// The time for which a pod stays on a node that is not ready, unless it is upstream's default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub not_ready_toleration_seconds: Option<u32>,
+    /// The same for a node that is unreachable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreachable_toleration_seconds: Option<u32>,
 }
 
 impl Components {
+    /// Returns the NodePort range.
+    pub fn node_ports(&self) -> RangeInclusive<u16> {
+        self.node_port_range.clone().unwrap_or(30000..=32767)
+    }
+
     /// Returns whether `component` is enabled.
     pub fn has(&self, component: Component) -> bool {
         !self.disable.contains(&component)

@@ -6,10 +6,12 @@ use anyhow::{Context, Result, ensure};
 use network::Subnet;
 use serde::{Deserialize, Serialize};
 
-/// The API server port, the same as kube-apiserver's default.
+/// The default port of the API servers, the same as kube-apiserver's.
 pub const API_PORT: u16 = 6443;
 /// The Raft peer port, the same as etcd's default.
 pub const PEER_PORT: u16 = 2380;
+/// SSH, the etcd API, Raft, the overlay, the kubelet and the proxy's health check.
+pub const OTHER_HOST_PORTS: [u16; 6] = [22, 2379, PEER_PORT, 8472, 10250, 10256];
 /// The prefix length of each node's pod CIDR.
 pub const NODE_CIDR_PREFIX: u8 = 24;
 
@@ -31,7 +33,7 @@ pub fn resolve(host: &str) -> Result<Ipv4Addr> {
     found.min_by_key(Ipv4Addr::is_loopback).with_context(|| format!("{host} has no IPv4 address"))
 }
 
-/// A cluster's Service CIDR, pod CIDR and DNS domain.
+/// A cluster's Service CIDR, pod CIDR, DNS domain and API port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Networking {
@@ -41,6 +43,13 @@ pub struct Networking {
     pub pod_cidr: String,
     /// The DNS domain, such as `cluster.local`.
     pub cluster_domain: String,
+    /// The port of all API servers.
+    #[serde(default = "default_api_port")]
+    pub api_port: u16,
+}
+
+fn default_api_port() -> u16 {
+    API_PORT
 }
 
 impl Default for Networking {
@@ -50,11 +59,22 @@ impl Default for Networking {
             service_cidr: "10.96.0.0/16".to_owned(),
             pod_cidr: "10.244.0.0/16".to_owned(),
             cluster_domain: "cluster.local".to_owned(),
+            api_port: API_PORT,
         }
     }
 }
 
 impl Networking {
+    /// Returns the URL of the API server at `address`.
+    pub fn api_url(&self, address: Ipv4Addr) -> String {
+        format!("https://{address}:{}", self.api_port)
+    }
+
+    /// Returns the ports on which the hosts themselves listen, and which no Service may take on their addresses.
+    pub fn host_ports(&self) -> Vec<u16> {
+        [&OTHER_HOST_PORTS[..], &[self.api_port]].concat()
+    }
+
     /// Returns the address at offset `number` in the Service CIDR.
     ///
     /// For example, offset 10 in 10.96.0.0/16 is 10.96.0.10.

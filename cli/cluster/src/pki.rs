@@ -2,14 +2,17 @@
 
 pub mod ca_rotation;
 pub mod cluster_cas;
+mod der;
 pub mod dynamic_certificate;
 pub mod encryption_keys;
 pub mod etcd_tls;
 pub mod join_token;
 pub mod kubeconfig;
 pub mod node_cert_rotation;
+pub mod node_renewal;
 pub mod peer_tls;
 pub mod reloading;
+pub mod token_keys;
 pub mod x509;
 
 use std::path::Path;

@@ -19,8 +19,17 @@ pub fn notify_ready() {
 
 /// Returns whether standard output goes to the journal, where secrets do not belong; see systemd.exec(5).
 pub fn is_stdout_journal() -> bool {
+    is_journal("/proc/self/fd/1")
+}
+
+/// Returns whether standard error goes to the journal.
+pub fn is_stderr_journal() -> bool {
+    is_journal("/proc/self/fd/2")
+}
+
+fn is_journal(descriptor: &str) -> bool {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-    std::fs::metadata("/proc/self/fd/1").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
+    std::fs::metadata(descriptor).is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
 }
 
 fn send(socket: &OsStr, message: &str) -> io::Result<usize> {

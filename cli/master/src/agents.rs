@@ -16,7 +16,6 @@ use std::time::Duration;
 use anyhow::Result;
 use apiserver::ApiServer;
 use client::HeldLease;
-use cluster::networking::API_PORT;
 use cluster::pki::cluster_cas::api_bundle;
 use cluster::pki::reloading::Reloading;
 use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
@@ -128,9 +127,8 @@ async fn probe_masters(
 
 /// Returns the masters' API endpoints that pods can reach, which excludes loopback addresses.
 fn endpoints<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<SocketAddrV4> {
-    let urls = members.filter_map(|member| member.client_url.parse::<http::Uri>().ok());
-    let addresses = urls.filter_map(|url| url.host()?.parse::<Ipv4Addr>().ok());
-    addresses.filter(|ip| !ip.is_loopback()).map(|ip| SocketAddrV4::new(ip, API_PORT)).collect()
+    let addresses = members.filter_map(|member| member.client_url.strip_prefix("https://")?.parse().ok());
+    addresses.filter(|address: &SocketAddrV4| !address.ip().is_loopback()).collect()
 }
 
 /// Returns the leader lease if this member holds it.

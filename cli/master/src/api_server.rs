@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admission::DefaultTolerationSeconds;
 use anyhow::{Context, Result};
 use apiserver::{ApiServer, ApiServerConfig, AuditSink, Extension, TlsConfig};
 use auth::TokenSigner;
@@ -16,6 +17,7 @@ use cluster::components::Component;
 use cluster::files;
 use cluster::pki::reloading::Reloading;
 use cluster::pki::x509::{self, certificates};
+use cluster::pki::{node_renewal, token_keys};
 use component_base::Health;
 use network::Subnet;
 use registry::{ServiceRanges, SystemEnvironment};
@@ -33,6 +35,7 @@ use crate::join_endpoint::JoinHandler;
 use crate::kubelet_dialer::KubeletDialer;
 use crate::master_tokens::MasterTokens;
 use crate::member_endpoint::RemoveMemberHandler;
+use crate::node_renewal::NodeRenewal;
 use crate::secrets_encryption::SecretsEncryption;
 use crate::succession::{Lineage, SuccessionHandler};
 
@@ -60,13 +63,20 @@ pub(crate) async fn start_api_server(
     let Dependencies { encryption, backups, audit, identity, health, lineage } = dependencies;
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
-    let token_key = files::read_to_string(&config.pki.join("service-account.key"))?;
+    let token_key = files::read_to_string(&token_keys::path(&config.pki))?;
     let audiences = vec![auth::ISSUER.to_owned()];
+    let tokens = Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?);
+    let renewal = Arc::new(NodeRenewal::new(config, store.handle())?);
+    let tolerations = DefaultTolerationSeconds {
+        not_ready: config.components.not_ready_toleration_seconds,
+        unreachable: config.components.unreachable_toleration_seconds,
+    };
     let services: Subnet = config.networking.service_cidr.parse()?;
     let master_tokens = Arc::new(MasterTokens::new(config, store.client()));
     let join = Arc::new(JoinHandler::new(config, store.handle(), master_tokens.clone()));
     let mut token_authenticators = identity.token_authenticators.clone();
     token_authenticators.insert(0, master_tokens.clone());
+    token_authenticators.insert(0, renewal.clone());
     let [snapshot, recovery_key, backup_status] = backups.extensions();
     let started = ApiServer::start(ApiServerConfig {
         listeners: config.api_addresses.clone(),
@@ -79,11 +89,17 @@ pub(crate) async fn start_api_server(
         store: encryption.store(),
         kinds: kinds::SharedCatalog::default(),
         environment: Arc::new(SystemEnvironment),
-        tokens: Arc::new(TokenSigner::from_pem(token_key.as_bytes(), auth::ISSUER, audiences)?),
+        tokens: tokens.clone(),
         token_authenticators,
         authorizer_chain: identity.authorizer_chain.clone(),
-        admission: admission::Admission::new().with_pod_security(identity.pod_security.clone()),
-        service_ranges: ServiceRanges { cidr: services.into(), node_ports: 30000..=32767 },
+        admission: admission::Admission::new()
+            .with_pod_security(identity.pod_security.clone())
+            .with_replaced(Arc::new(tolerations)),
+        service_ranges: ServiceRanges {
+            cidr: services.into(),
+            node_ports: config.components.node_ports(),
+            reserved_ports: config.networking.host_ports(),
+        },
         has_local_path: config.components.has(Component::LocalPath),
         extensions: vec![
             Extension {
@@ -97,9 +113,10 @@ pub(crate) async fn start_api_server(
             Extension { path: SECRETS_ENCRYPT_PATH, handler: encryption },
             Extension {
                 path: CERTIFICATES_PATH,
-                handler: Arc::new(CertificatesHandler::new(config, store.handle())?),
+                handler: Arc::new(CertificatesHandler::new(config, store.handle(), tokens)?),
             },
             Extension { path: JOIN_PATH, handler: join },
+            Extension { path: node_renewal::PATH, handler: renewal },
             Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },
             Extension { path: cluster::succession::PATH, handler: Arc::new(SuccessionHandler(lineage)) },
             snapshot,

@@ -1,11 +1,13 @@
 //! The endpoint behind `xebec certs`, from which workers also learn of a new CA. See [`cluster::pki::ca_rotation`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use apimachinery::ApiError;
 use apiserver::{ExtensionHandler, NodeAddress, NodeDialer};
 use async_trait::async_trait;
+use auth::TokenSigner;
 use cluster::bootstrap::host_certificates::HostCertificates;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::clients::certificates::{Bundle, PROBES_MAX, Report, Request};
@@ -13,6 +15,7 @@ use cluster::files;
 use cluster::pki::ca_rotation::{self, Rotation};
 use cluster::pki::cluster_cas::api_bundle;
 use cluster::pki::reloading::{RELOAD_INTERVAL, Reloading, reload_all};
+use cluster::pki::token_keys;
 use component_base::BlockingQueue;
 use futures::future::join_all;
 use serde_json::Value;
@@ -30,17 +33,28 @@ pub(crate) struct CertificatesHandler {
     config: MasterConfig,
     store: StoreHandle,
     bundle: Reloading<String>,
+    /// The ID of the key that signs. As long as this exists, the API server follows the key file.
+    token_key: Reloading<Option<String>>,
     /// Orders the changes of the files, including those of a canceled request.
     files: BlockingQueue,
 }
 
 impl CertificatesHandler {
-    pub(crate) fn new(config: &MasterConfig, store: StoreHandle) -> Result<CertificatesHandler> {
+    pub(crate) fn new(
+        config: &MasterConfig,
+        store: StoreHandle,
+        tokens: Arc<TokenSigner>,
+    ) -> Result<CertificatesHandler> {
+        let token_key = Reloading::load(vec![token_keys::path(&config.pki)], move |pem| {
+            tokens.set_keys(pem[0].as_bytes())?;
+            Ok(tokens.key_ids().into_iter().next())
+        })?;
         let bundle = api_bundle(&config.pki)?;
         Ok(CertificatesHandler {
             config: config.clone(),
             store,
             bundle,
+            token_key,
             files: cluster::pki::access_queue(&config.pki),
         })
     }
@@ -97,12 +111,19 @@ fn apply(config: &MasterConfig, request: Request) -> Result<Report> {
             host.reissue(now)?;
             tracing::info!(ca = id, ?phase, "CA rotation advanced");
         }
+        Request::TokenKey { step } => {
+            token_keys::apply(pki, &step)?;
+            tracing::info!("ServiceAccount keys changed");
+        }
     }
+    let (token_keys, age) = token_keys::describe(pki)?;
     Ok(Report {
         certificates: host.check(now),
         ca: files::read_to_string(&pki.join("ca.crt"))?,
         rotation: Rotation::read(pki)?.map(|rotation| (rotation.id, rotation.phase)),
         is_current: host.are_current(),
+        token_keys,
+        token_keys_age_seconds: age.as_secs(),
         masters: Vec::new(),
         stale_nodes: Vec::new(),
     })
@@ -119,6 +140,7 @@ impl ExtensionHandler for CertificatesHandler {
     }
 
     async fn get(&self) -> Result<Value, ApiError> {
-        serde_json::to_value(Bundle { ca: self.bundle.current() }).map_err(ApiError::internal)
+        serde_json::to_value(Bundle { ca: self.bundle.current(), token_key: self.token_key.current() })
+            .map_err(ApiError::internal)
     }
 }

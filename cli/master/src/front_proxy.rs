@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::Result;
 use apiserver::FrontProxy;
 use cluster::pki::ca_rotation::Rotation;
-use cluster::pki::x509::{self, CA_LIFETIME, CertKeyPair, CertificateAuthority, Subject};
+use cluster::pki::x509::{self, CertKeyPair, CertificateAuthority, Subject};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose};
 use sha2::{Digest, Sha256};
 use time::OffsetDateTime;
@@ -33,7 +33,7 @@ pub(crate) fn issue(pki: &Path, now: OffsetDateTime) -> Result<FrontProxy> {
         None => derive(&api_ca)?,
     };
     let subject = Subject { common_name: CLIENT_NAME.to_owned(), ..Subject::default() };
-    let client = CertificateAuthority::from_pair(&ca)?.issue(&subject, CA_LIFETIME, now)?;
+    let client = CertificateAuthority::from_pair(&ca)?.issue_lasting(&subject, now)?;
     Ok(FrontProxy {
         client_ca: api_ca.cert,
         ca: ca.cert,
@@ -44,7 +44,7 @@ pub(crate) fn issue(pki: &Path, now: OffsetDateTime) -> Result<FrontProxy> {
 }
 
 fn derive(api_ca: &CertKeyPair) -> Result<CertKeyPair> {
-    let secret = KeyPair::from_pem(&api_ca.key)?.serialize_der();
+    let secret = x509::key_pair(&api_ca.key)?.serialize_der();
     let seed = Sha256::new().chain_update("xebec front-proxy CA").chain_update(secret).finalize();
     let key = KeyPair::try_from([ED25519_PREFIX, &seed[..]].concat())?;
     let validity = x509::validity(&api_ca.cert)?;

@@ -145,7 +145,7 @@ pub(crate) fn master_names(store: &StoreHandle, tls_sans: &[String]) -> Vec<Stri
 }
 
 /// Validates a node name. The name becomes a DNS SAN, so those of the API server and the masters are rejected.
-fn check_name(node_name: &str, masters: &[String]) -> Result<()> {
+pub(crate) fn check_name(node_name: &str, masters: &[String]) -> Result<()> {
     let errors = names::dns1123_subdomain(node_name);
     ensure!(errors.is_empty(), "{}", errors.join(", "));
     check_node_name(node_name, masters)

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::worker_join;
 use cluster::flags::node::NodeArgs;
-use cluster::pki::x509::{CA_LIFETIME, CertificateAuthority};
+use cluster::pki::x509::CertificateAuthority;
 use cluster::process::current_executable;
 use component_base::process::{Child, KILL_TIMEOUT, Launch, Program, supervise};
 use component_base::{Backoff, Impact, Job, Task, Tasks};
@@ -51,9 +51,8 @@ pub(crate) fn start(
     let name = config.member.name.clone();
     worker_join::ensure_same_name(dir, &name)?;
     let ca = CertificateAuthority::load(&config.pki, "ca")?;
-    // No token or CSR yields a certificate for a master's name, so this one must not need renewal.
-    let pair = ca.issue(&node_subject(&name), CA_LIFETIME, OffsetDateTime::now_utc())?;
-    worker_join::save(dir, &node_response(config, store, &ca, pair.cert.clone())?, &pair)?;
+    let describe = |certificate| node_response(config, store, &ca, certificate);
+    worker_join::save_colocated(dir, &ca, &node_subject(&name), describe, OffsetDateTime::now_utc())?;
 
     let servers: Vec<&str> = config.members.iter().map(|member| member.client_url.as_str()).collect();
     let mut args = vec![

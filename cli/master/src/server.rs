@@ -41,7 +41,7 @@ use crate::runtimes::{Runtimes, tune_process};
 use crate::secrets_encryption::SecretsEncryption;
 use crate::standalone::{self, StandaloneArgs};
 use crate::succession::Lineage;
-use crate::{agents, api_watchdog, rehearsal, virtual_ip};
+use crate::{agents, api_watchdog, clock, rehearsal, virtual_ip};
 
 /// Run a master: create a cluster, join one, or start again on existing data.
 ///
@@ -232,6 +232,7 @@ async fn serve(
     encryption.start(&jobs)?;
     identity.start(&jobs)?;
     lineage.start(&jobs)?;
+    clock::start(config, store.client(), &jobs)?;
     multi_host::maintain_admin_kubeconfig(&config.pki, store.handle(), &jobs)?;
     {
         let _runtime = runtimes.agents.enter();

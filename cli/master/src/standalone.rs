@@ -13,11 +13,11 @@ use cluster::bootstrap::join_client::check_servers;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::master_join::{DEFAULT_TTL, Joining};
 use cluster::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions, SharedConfig};
-use cluster::bootstrap::{preflight, worker_join};
+use cluster::bootstrap::{preflight, relocation, worker_join};
 use cluster::flags::components::ComponentArgs;
 use cluster::flags::networking::NetworkingArgs;
 use cluster::flags::node::NodeArgs;
-use cluster::networking::{API_PORT, Networking, resolve};
+use cluster::networking::{API_PORT, Networking, OTHER_HOST_PORTS, resolve};
 use cluster::pki::{ca_rotation, join_token, x509};
 use cluster::{files, process, systemd};
 use component_base::Tasks;
@@ -32,7 +32,7 @@ use crate::master_tokens::MasterTokens;
 use crate::node;
 
 /// The IDs of the flags that do not apply to a master of `xebec up`.
-pub(crate) const FLAGS: [&str; 19] = [
+pub(crate) const FLAGS: [&str; 23] = [
     "name",
     "address",
     "new_cluster",
@@ -52,6 +52,10 @@ pub(crate) const FLAGS: [&str; 19] = [
     "disable",
     "cloud_provider",
     "load_balancer_pool",
+    "https_listen_port",
+    "service_node_port_range",
+    "default_not_ready_toleration_seconds",
+    "default_unreachable_toleration_seconds",
 ];
 /// The value that removes a saved setting.
 const NONE: &str = "none";
@@ -77,8 +81,11 @@ pub(crate) struct StandaloneArgs {
     name: Option<String>,
     /// IPv4 address or DNS name of this host [default: the address of its first start, which defaults to that of
     /// the route to the cluster].
-    #[arg(long, conflicts_with = "masters")]
+    #[arg(long, visible_alias = "node-ip", conflicts_with = "masters")]
     address: Option<String>,
+    /// Port of the API servers. Chosen with --new-cluster, and inherited by joining masters [default: 6443].
+    #[arg(long, alias = "secure-port", value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    https_listen_port: Option<u16>,
     /// Start a new cluster with all of these masters, instead of joining them by token. The others need a copy of
     /// this master's `cluster` directory.
     #[arg(long, value_name = "NAME=ADDRESS", value_delimiter = ',', requires = "new_cluster")]
@@ -119,10 +126,9 @@ impl StandaloneArgs {
     /// Creates, joins or reopens the cluster in `--dir`. Returns the master's configuration, and whether this is its
     /// first start. Nothing is saved before the flags and the host have passed their checks.
     pub(crate) fn prepare(&self) -> Result<(MasterConfig, bool)> {
-        ensure!(
-            self.node || self.node_args.to_args().is_empty(),
-            "--node-label and --node-taint require --node"
-        );
+        if let (false, Some(flag)) = (self.node, self.node_args.to_args().first()) {
+            bail!("{flag} has no effect on a master that is not a node; add --node, or omit it");
+        }
         let dir = std::path::absolute(&self.dir)?;
         let name =
             self.name.clone().or_else(|| multi_host::owner(&dir)).map_or_else(process::hostname, Ok)?;
@@ -148,10 +154,11 @@ impl StandaloneArgs {
         let (mut config, notes) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
         notes.messages.iter().for_each(|line| tracing::info!("{line}"));
         notes.recovery_key.map(|key| key.show()).transpose()?;
+        let port = config.networking.api_port;
         if self.bind_address.contains(&Ipv4Addr::UNSPECIFIED) {
-            config.api_addresses = vec![(Ipv4Addr::UNSPECIFIED, API_PORT).into()];
+            config.api_addresses = vec![(Ipv4Addr::UNSPECIFIED, port).into()];
         } else {
-            for address in self.bind_address.iter().map(|ip| SocketAddr::from((*ip, API_PORT))) {
+            for address in self.bind_address.iter().map(|ip| SocketAddr::from((*ip, port))) {
                 if !config.api_addresses.contains(&address) {
                     config.api_addresses.push(address);
                 }
@@ -161,7 +168,13 @@ impl StandaloneArgs {
     }
 
     fn create(&self, options: &mut SetupOptions) -> Result<()> {
-        let (name, networking) = (options.name.clone(), self.networking.for_cluster(0)?);
+        let api_port = self.https_listen_port.unwrap_or(API_PORT);
+        ensure!(
+            !OTHER_HOST_PORTS.contains(&api_port),
+            "--https-listen-port {api_port} has another use on the hosts; choose none of {OTHER_HOST_PORTS:?}"
+        );
+        let (name, networking) =
+            (options.name.clone(), Networking { api_port, ..self.networking.for_cluster(0)? });
         let endpoint = self.endpoint(Endpoint::default(), &networking)?;
         let mut masters = self.masters.clone();
         if masters.is_empty() {
@@ -170,7 +183,7 @@ impl StandaloneArgs {
         }
         let own = masters.iter().find(|master| master.name == name);
         let address = own.with_context(|| format!("--masters does not include this master, {name}"))?.address;
-        self.check_host(&options.dir, address)?;
+        self.check_host(&options.dir, address, api_port)?;
         preflight::check_cidrs(&networking, address)?;
         if let Some(vip) = endpoint.vip {
             preflight::virtual_ip_link(vip, address)?;
@@ -198,8 +211,8 @@ impl StandaloneArgs {
         let address = options
             .address
             .map_or_else(|| preflight::default_address(masters.values().next().copied()), Ok)?;
-        self.check_host(dir, address)?;
-        self.networking.ensure_matches(&found.cluster.networking)?;
+        self.check_host(dir, address, found.cluster.networking.api_port)?;
+        self.ensure_matches(&found.cluster.networking)?;
         preflight::check_cidrs(&found.cluster.networking, address)?;
         found.cluster.clone().add(name, address)?;
         ensure!(
@@ -209,8 +222,8 @@ impl StandaloneArgs {
         let endpoint = self.endpoint(found.endpoint.clone(), &found.cluster.networking)?;
         ensure!(
             endpoint.components == found.endpoint.components,
-            "--disable, --cloud-provider or --load-balancer-pool contradicts the cluster's setting; omit it, or first \
-             restart the other masters with it"
+            "--disable, --cloud-provider, --load-balancer-pool, --service-node-port-range or a default toleration \
+             contradicts the cluster's setting; omit it, or first restart the other masters with it"
         );
         ensure!(
             endpoint.vip == found.endpoint.vip,
@@ -229,8 +242,8 @@ impl StandaloneArgs {
     fn reopen(&self, options: &mut SetupOptions) -> Result<()> {
         let (dir, name) = (&options.dir, &options.name);
         let shared = multi_host::shared_dir(dir);
-        let mut cluster = SharedConfig::read(&shared)?;
-        self.networking.ensure_matches(&cluster.networking)?;
+        let cluster = SharedConfig::read(&shared)?;
+        self.ensure_matches(&cluster.networking)?;
         let known_cas = ca_rotation::chain(&shared, "ca")? + &files::read_to_string(&shared.join("ca.crt"))?;
         // The file may have been deleted after the join.
         if let Ok(Some(token)) = self.token()
@@ -256,15 +269,10 @@ impl StandaloneArgs {
         if let Some(address) = options.address.or(saved) {
             preflight::check_address(address)?;
             endpoint.vip.map(|vip| preflight::virtual_ip_link(vip, address)).transpose()?;
-            if saved.is_some_and(|saved| saved != address) {
-                let store = Store::builder(multi_host::data_dir(dir));
-                cluster.relocate(
-                    name,
-                    address,
-                    process::current_thread_runtime()?.block_on(store.has_data())?,
-                )?;
-                cluster.write(&shared)?;
-                tracing::warn!(%address, "address changed; pass it to the workers' --server and copy the kubeconfig again");
+            if let Some(saved) = saved.filter(|saved| *saved != address) {
+                process::current_thread_runtime()?
+                    .block_on(relocation::relocate(dir, name, saved, address))?;
+                tracing::warn!(%address, "address changed; update the workers' --server and kubeconfigs that name the previous one");
             }
         }
         if endpoint != previous {
@@ -281,10 +289,20 @@ impl StandaloneArgs {
         Ok(())
     }
 
-    fn check_host(&self, dir: &Path, address: Ipv4Addr) -> Result<()> {
+    /// Fails if a flag contradicts what was fixed when the cluster was created.
+    fn ensure_matches(&self, networking: &Networking) -> Result<()> {
+        let port = networking.api_port;
+        ensure!(
+            self.https_listen_port.is_none_or(|flag| flag == port),
+            "the cluster was created with --https-listen-port {port}, which cannot be changed; omit the flag or create a new cluster"
+        );
+        self.networking.ensure_matches(networking)
+    }
+
+    fn check_host(&self, dir: &Path, address: Ipv4Addr, api_port: u16) -> Result<()> {
         tracing::info!(%address, "running preflight checks");
         preflight::check_address(address)?;
-        preflight::check_ports(address)?;
+        preflight::check_ports(address, api_port)?;
         ensure!(!self.node || nix::unistd::geteuid().is_root(), "--node requires root; run with sudo");
         preflight::check_disk(dir)
     }

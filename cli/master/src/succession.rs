@@ -83,7 +83,8 @@ impl Lineage {
         let shared = SharedConfig::read(&self.config.pki)?;
         if !self.is_superseded() && shared.pending().is_none() {
             // Masters that were declared lost would otherwise form a quorum before they are told.
-            let client = Client::new(&self.config.pki, OffsetDateTime::now_utc())?;
+            let client =
+                Client::new(&self.config.pki, self.config.networking.api_port, OffsetDateTime::now_utc())?;
             if let Ok(asked) = tokio::time::timeout(STARTUP_TIMEOUT, self.ask_peers(&client, &shared)).await {
                 asked?;
             }
@@ -180,7 +181,8 @@ impl Lineage {
 
     /// Completes once enough former masters have stopped, or this cluster has a successor itself.
     async fn wait_for_former_masters(&self, dir: &Path, reason: &watch::Sender<String>) -> Result<()> {
-        let client = Client::new(&self.config.pki, OffsetDateTime::now_utc())?;
+        let client =
+            Client::new(&self.config.pki, self.config.networking.api_port, OffsetDateTime::now_utc())?;
         let own = self.announcement();
         loop {
             let shared = SharedConfig::read(&self.config.pki)?;
@@ -282,7 +284,8 @@ impl Lineage {
     async fn round(&self, learned: &mut Vec<Peer>) -> Result<()> {
         let shared = SharedConfig::read(&self.config.pki)?;
         self.own.send_modify(|own| own.voters = [record::peers(shared.current())].into());
-        let client = Client::new(&self.config.pki, OffsetDateTime::now_utc())?;
+        let client =
+            Client::new(&self.config.pki, self.config.networking.api_port, OffsetDateTime::now_utc())?;
         let Some(mut succession) = shared.succession.clone() else {
             return self.ask_peers(&client, &shared).await;
         };

@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use apiserver::ApiServer;
 use cluster::bootstrap::master_config::{MasterConfig, VirtualIp};
 use cluster::bootstrap::preflight;
-use cluster::networking::API_PORT;
 use component_base::{Impact, Job, Task, Tasks};
 use network::arp::Announcer;
 use network::{Links, Subnet};
@@ -47,19 +46,21 @@ pub(crate) fn start(
     store: StoreHandle,
     tasks: &Tasks,
 ) -> Result<()> {
+    let port = config.networking.api_port;
     let mechanism = match config.virtual_ip.clone() {
         None => return Ok(()),
         Some(VirtualIp::OnLink(address)) => {
             if !config.api_addresses.iter().any(|own| own.ip().is_unspecified() || own.ip() == address) {
-                server
-                    .listen(listen(address).with_context(|| format!("failed to listen on --vip {address}"))?);
+                server.listen(
+                    listen(address, port).with_context(|| format!("failed to listen on --vip {address}"))?,
+                );
             }
             let link = preflight::virtual_ip_link(address, config.advertised_ip()?)?;
             let arp = Announcer::open().context("--vip requires root")?;
             Mechanism::OnLink { address, link, links: Links::open(None)?, arp }
         }
         Some(VirtualIp::Redirected { address, table }) => {
-            let to = SocketAddrV4::new(config.advertised_ip()?, API_PORT);
+            let to = SocketAddrV4::new(config.advertised_ip()?, port);
             Mechanism::Redirected { from: Subnet::new(address, 32)?, to, table, term: 0, writes: 0 }
         }
     };
@@ -69,11 +70,11 @@ pub(crate) fn start(
 }
 
 /// Listens on an address that this host does not have yet.
-fn listen(address: Ipv4Addr) -> Result<tokio::net::TcpListener> {
+fn listen(address: Ipv4Addr, port: u16) -> Result<tokio::net::TcpListener> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;
     setsockopt(&socket, sockopt::IpFreebind, &true)?;
-    socket.bind((address, API_PORT).into())?;
+    socket.bind((address, port).into())?;
     Ok(socket.listen(BACKLOG)?)
 }
 

@@ -1,4 +1,5 @@
-//! Keeps a worker's list of masters up to date from the `kubernetes` Endpoints, and its CA bundle from the masters.
+//! Keeps a worker's list of masters up to date from the `kubernetes` Endpoints, and its CA bundle and the ID of the
+//! ServiceAccount signing key from the masters.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +11,6 @@ use client::transport::Connection;
 use cluster::bootstrap::worker_join::{JoinResponse, save_leader_floor};
 use cluster::clients::certificates::{Bundle, CERTIFICATES_PATH};
 use cluster::files;
-use cluster::networking::API_PORT;
 use cluster::pki::x509;
 use component_base::{Health, Impact, Job};
 use http::{Request, Uri};
@@ -43,13 +43,18 @@ pub(crate) async fn discover_masters(
     mut response: JoinResponse,
     connection: &Connection,
     ca: &watch::Sender<String>,
+    token_key: &watch::Sender<Option<String>>,
     health: &Health,
 ) {
     let remedy = "check that the worker's directory is writable";
     let task = health.register(Job::new("master-discovery", Impact::Warning, remedy));
     for round in 1_u64.. {
         tokio::time::sleep(INTERVAL).await;
-        let bundle = ca_bundle(connection).await.filter(|bundle| *bundle != response.ca);
+        let bundle = ca_bundle(connection).await;
+        if let Some(bundle) = &bundle {
+            token_key.send_replace(bundle.token_key.clone());
+        }
+        let bundle = bundle.map(|bundle| bundle.ca).filter(|bundle| *bundle != response.ca);
         let masters = match round.is_multiple_of(DISCOVERY_ROUNDS) {
             true => merge_masters(live_masters(connection).await.into_iter(), &response.servers),
             false => None,
@@ -91,17 +96,23 @@ pub(crate) async fn remember_leaders(dir: &Path, connection: &Connection, health
 
 /// Fetches the CA bundle. The ConfigMap `kube-root-ca.crt` has it too, but the right to edit ConfigMaps must not
 /// decide whom a kubelet trusts.
-async fn ca_bundle(connection: &Connection) -> Option<String> {
+async fn ca_bundle(connection: &Connection) -> Option<Bundle> {
     let request = Request::get(CERTIFICATES_PATH).body(Vec::new()).ok()?;
-    let Bundle { ca } = connection.client().request::<Bundle>(request).await.ok()?;
-    x509::validity(&ca).is_ok().then_some(ca)
+    let bundle = connection.client().request::<Bundle>(request).await.ok()?;
+    x509::validity(&bundle.ca).is_ok().then_some(bundle)
 }
 
 async fn live_masters(connection: &Connection) -> Vec<String> {
     let endpoints: Api<Endpoints> = Api::namespaced(connection.client(), "default");
     let found = endpoints.get("kubernetes").await.ok().and_then(|found| found.subsets);
-    let live = found.into_iter().flatten().flat_map(|subset| subset.addresses.unwrap_or_default());
-    live.map(|address| format!("https://{}:{API_PORT}", address.ip)).collect()
+    let mut live = Vec::new();
+    for subset in found.into_iter().flatten() {
+        let Some(port) = subset.ports.iter().flatten().next() else { continue };
+        live.extend(
+            subset.addresses.iter().flatten().map(|address| format!("https://{}:{}", address.ip, port.port)),
+        );
+    }
+    live
 }
 
 /// Prepends newly seen masters to the known ones, which are kept even while they are down. Returns `None` if

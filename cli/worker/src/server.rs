@@ -61,9 +61,7 @@ impl WorkerArgs {
             (Some(token), _) => token.clone(),
             (None, Some(file)) => files::read_to_string(file)?,
             (None, None) => {
-                bail!(
-                    "--token is required: this worker has not joined a cluster yet, or its certificate has expired"
-                )
+                bail!("--token is required to join a cluster")
             }
         };
         Ok(token.trim().parse()?)
@@ -141,6 +139,8 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         false => Links::open(None)?.link_of(ip).await.ok().map(|(_, subnet)| subnet),
     };
     kubelet_config.shutdown = shutdown.clone();
+    let token_key = watch::Sender::new(None);
+    kubelet_config.token_key = token_key.subscribe();
     let proxy_config = proxy_config(args, &name, ip, &response)?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let has_policies = args.switches.apply(response.components.clone()).has(Component::NetworkPolicy);
@@ -159,6 +159,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     let rotator = CertificateRotator {
         dir: &args.dir,
         name: &name,
+        servers: &args.server,
         client: connection.client(),
         ca: ca.subscribe(),
         is_colocated: args.colocated,
@@ -177,9 +178,10 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         _ = interrupt.recv() => None,
         exited = components.join_next() => exited,
         () = remember_leaders(&args.dir, &connection, informers.health()) => None,
+        never = rotator.stay_admitted() => match never {},
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),
-        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca, informers.health()) => None,
+        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca, &token_key, informers.health()) => None,
     };
     stop.cancel();
     let mut outcome = first.transpose()?.unwrap_or(Ok(()));
@@ -243,6 +245,8 @@ fn kubelet_config(
     config.cgroup_root = format!("/xebec-{}-{name}", args.cluster_id);
     config.pod_logs_dir = logs;
     (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());
+    config.external_ip = args.node.node_external_ip;
+    config.pods_max = args.node.max_pods.unwrap_or(config.pods_max);
     if !components.has(Component::Cni) {
         config.pod_network = PodNetwork::External;
     }
@@ -278,6 +282,11 @@ fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResp
         .transpose()
         .context("invalid --resolv-conf")?;
     let components = args.switches.apply(response.components.clone());
+    ensure!(
+        components.has(Component::Dns)
+            || (args.node.dns_host.is_empty() && args.node.dns_stub_domain.is_empty()),
+        "--dns-host and --dns-stub-domain have no effect with --disable dns; configure the replacement instead"
+    );
     Ok(ProxyConfig {
         replaced: Replaced {
             services: !components.has(Component::Proxy),
@@ -291,6 +300,11 @@ fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResp
         cluster_domain: response.cluster_domain.clone(),
         cluster_dns: cluster_dns(response)?,
         dns_listen: DNS_LISTEN,
+        api_port: response.servers.first().and_then(|url| url.parse::<http::Uri>().ok()?.port_u16()),
+        dns_overrides: proxy::DnsOverrides {
+            hosts: args.node.dns_host.clone(),
+            stub_domains: args.node.dns_stub_domain.clone(),
+        },
         upstream_dns: resolv_conf.as_deref().map(proxy::nameservers).unwrap_or_default(),
     })
 }

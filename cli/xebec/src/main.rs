@@ -59,7 +59,7 @@ fn main() -> ExitCode {
     tracing_subscriber::fmt()
         .fmt_fields(output::log::EscapedFields)
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(output::log::Stderr::detect())
         .with_ansi(std::io::stderr().is_terminal())
         // Drop log lines that cannot be written (full disk). Reporting the failure on stderr would panic.
         .log_internal_errors(false)
@@ -69,6 +69,6 @@ fn main() -> ExitCode {
 
 fn fail(error: &anyhow::Error) -> ExitCode {
     // `{:#}` prints the whole chain of causes on one line.
-    ctl::terminal::notice(None, &format!("xebec: {error:#}"));
+    ctl::terminal::notice(None, &output::log::Stderr::detect().error_lines(&format!("xebec: {error:#}")));
     ExitCode::FAILURE
 }

@@ -3,14 +3,14 @@
 //! A flag `--tls-san` of `xebec master`, `xebec worker` or `xebec store` can also be set as `XEBEC_TLS_SAN` or as
 //! `tls-san:` in the file. The command line takes precedence over the environment, and that over the file.
 //! `xebec up` takes its own flags from the environment, but not from the file, which describes the host's master or
-//! worker. The other commands use only `dir`.
+//! worker. The other commands use only `dir`. A key that has no effect on the server that reads the file is an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Arg, ArgMatches, Command};
 use ctl::cluster_dirs;
 use serde_json::Value;
@@ -38,8 +38,9 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
         let path = cluster_dirs::config_file();
         let invalid = || format!("invalid settings in {} or the environment", path.display());
         let file = read(&path, env(FILE_VARIABLE).is_some()).with_context(invalid)?;
-        check_keys(&command, &file).with_context(invalid)?;
-        args.extend(flags(server, &words, &file, env).with_context(invalid)?.into_iter().map(Into::into));
+        let added = flags(server, &words, &file, env).with_context(invalid)?;
+        check_keys(&command, server, &[&words[..], &added].concat(), &file).with_context(invalid)?;
+        args.extend(added.into_iter().map(Into::into));
     }
     if let Some(up) = command.find_subcommand("up").filter(|_| words.first().is_some_and(|word| word == "up"))
     {
@@ -95,6 +96,11 @@ fn settings_of(server: &Command) -> impl Iterator<Item = (&Arg, &str)> {
     named.filter(|(arg, long)| !arg.is_hide_set() && !EXCLUDED.contains(long))
 }
 
+/// Returns the name of a flag and its aliases.
+fn names(arg: &Arg) -> impl Iterator<Item = &str> {
+    arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default())
+}
+
 fn variable(flag: &str) -> String {
     format!("XEBEC_{}", flag.to_uppercase().replace('-', "_"))
 }
@@ -110,16 +116,36 @@ pub(crate) fn ignored_by_up(command: &Command) -> BTreeSet<String> {
     names.filter(|name| !applied.contains(name)).collect()
 }
 
-/// Rejects a key that is a flag of none of the servers.
-fn check_keys(command: &Command, file: &File) -> Result<()> {
-    let servers = SERVERS.iter().filter_map(|name| command.find_subcommand(name));
-    let known: Vec<&str> = servers.flat_map(settings_of).map(|(_, long)| long).chain(["dir"]).collect();
-    match file.keys().find(|key| !known.contains(&key.as_str())) {
-        Some(key) => {
-            bail!("unknown setting {key:?}; use the flag names of `xebec master --help`, without dashes")
+/// Rejects a key that has no effect on `server`. `words` is its command line, completed by the settings.
+fn check_keys(command: &Command, server: &Command, words: &[String], file: &File) -> Result<()> {
+    // These processes read the file of the host's master too, which has checked it.
+    let is_shared = has_flag(words, "colocated") || has_flag(words, "teardown");
+    let role = server.get_name();
+    for key in file.keys().filter(|key| *key != "dir") {
+        let has_key = |name: &&str| {
+            let mut settings = command.find_subcommand(name).into_iter().flat_map(settings_of);
+            settings.any(|(arg, _)| names(arg).any(|name| name == key))
+        };
+        let owners: Vec<&str> = SERVERS.into_iter().filter(has_key).collect();
+        let Some(owner) = owners.first() else {
+            bail!("unknown setting {key:?}; use the flag names of `xebec {role} --help`, without dashes")
+        };
+        if is_shared || owners.contains(&role) {
+            continue;
         }
-        None => Ok(()),
+        if role == "master" && owners.contains(&"worker") {
+            ensure!(
+                has_flag(words, "node"),
+                "{key:?} has no effect on a master that is not a node; remove it, or set `node: true`"
+            );
+            continue;
+        }
+        bail!(
+            "{key:?} is a setting of `xebec {owner}` and has no effect on `xebec {role}`; remove it, or give each server \
+             its own file with {FILE_VARIABLE}"
+        );
     }
+    Ok(())
 }
 
 /// Returns the flags that the settings add to the command line `words`.
@@ -129,18 +155,18 @@ fn flags(
     file: &File,
     env: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>> {
-    let given: Vec<&Arg> = server
-        .get_arguments()
-        .filter(|arg| arg.get_long().is_some_and(|long| has_flag(words, long)))
-        .collect();
+    let given: Vec<&Arg> =
+        server.get_arguments().filter(|arg| names(arg).any(|name| has_flag(words, name))).collect();
     let mut flags = Vec::new();
     for (arg, long) in settings_of(server) {
         let has_own_variable = arg.get_env().and_then(|name| env(name.to_str()?)).is_some();
         if given.contains(&arg) || has_own_variable {
             continue;
         }
-        let from_env = env(&variable(long)).map(Value::String);
-        let values = match from_env.or_else(|| file.get(long).cloned()) {
+        let keys: Vec<&str> = names(arg).filter(|name| file.contains_key(*name)).collect();
+        ensure!(keys.len() <= 1, "{} are the same setting; remove one", keys.join(" and "));
+        let from_env = names(arg).find_map(|name| env(&variable(name))).map(Value::String);
+        let values = match from_env.or_else(|| file.get(*keys.first()?).cloned()) {
             Some(Value::Array(values)) => values,
             value => value.into_iter().collect(),
         };
@@ -209,10 +235,9 @@ mod tests {
     #[test]
     fn command_line_overrides_environment_which_overrides_file() -> Result<()> {
         let command = Cli::command();
-        let text = "name: file\naddress: 10.0.0.1\nvip: 10.0.0.9\ntls-san: [a, b]\nnew-cluster: true\netcd: false\n\
-                    static-pods: /pods\n";
+        let text =
+            "name: file\naddress: 10.0.0.1\nvip: 10.0.0.9\ntls-san: [a, b]\nnew-cluster: true\netcd: false\n";
         let file: File = yaml_serde::from_str(text)?;
-        check_keys(&command, &file)?;
         let words = ["master", "--name=flag"].map(str::to_owned);
         let env = |name: &str| ["XEBEC_NAME", "XEBEC_ADDRESS"].contains(&name).then(|| "10.0.0.2".to_owned());
         let mut added = flags(configurable(&command, &words).context("a server")?, &words, &file, env)?;
@@ -222,11 +247,43 @@ mod tests {
             ["--address=10.0.0.2", "--new-cluster", "--tls-san=a", "--tls-san=b", "--vip=10.0.0.9"]
         );
 
-        let error = check_keys(&command, &yaml_serde::from_str("tls-sans: a")?).expect_err("misspelled");
-        assert!(error.to_string().contains("tls-sans"), "{error}");
         for words in [&["status"][..], &["store", "get", "key"], &["master", "--config", "config.json"]] {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             assert!(configurable(&command, &words).is_none(), "{words:?}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn key_without_effect_in_its_role_is_an_error() -> Result<()> {
+        let command = Cli::command();
+        for (line, text, expected) in [
+            ("master", "node-ip: 10.0.0.1", Ok("--address=10.0.0.1")),
+            ("master --node-ip=10.0.0.2", "address: 10.0.0.1", Ok("")),
+            ("master", "{node: true, static-pods: /pods, dir: /x}", Ok("--node")),
+            ("master --node", "static-pods: /pods", Ok("")),
+            ("worker --colocated", "{vip: 10.0.0.9, static-pods: /pods}", Ok("--static-pods=/pods")),
+            ("worker --teardown", "new-cluster: true", Ok("")),
+            ("master", "{node-ip: 10.0.0.1, address: 10.0.0.2}", Err("the same setting")),
+            ("master", "static-pods: /pods", Err("set `node: true`")),
+            ("master --node", "listen-client-urls: http://a:1", Err("a setting of `xebec store`")),
+            ("worker", "vip: 10.0.0.9", Err("a setting of `xebec master`")),
+            ("store", "token: a", Err("no effect on `xebec store`")),
+            ("worker", "tls-sans: a", Err("unknown setting")),
+        ] {
+            let (words, file): (Vec<String>, File) =
+                (line.split(' ').map(str::to_owned).collect(), yaml_serde::from_str(text)?);
+            let server = configurable(&command, &words).context("a server")?;
+            let found = flags(server, &words, &file, |_| None).and_then(|added| {
+                check_keys(&command, server, &[&words[..], &added].concat(), &file)?;
+                Ok(added.join(" "))
+            });
+            match expected {
+                Ok(added) => assert_eq!(found?, added, "{line}: {text}"),
+                Err(advice) => {
+                    assert!(found.is_err_and(|error| error.to_string().contains(advice)), "{line}: {text}")
+                }
+            }
         }
         Ok(())
     }

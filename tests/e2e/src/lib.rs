@@ -27,6 +27,7 @@ pub mod scenario;
 pub mod store;
 pub mod store_load;
 pub mod upstream;
+pub mod wall_clock;
 pub mod watcher;
 
 pub use binary::Output;

@@ -157,7 +157,11 @@ fn config(store: &Store) -> Result<ApiServerConfig> {
         token_authenticators: Vec::new(),
         authorizer_chain: None,
         admission: admission::Admission::new(),
-        service_ranges: ServiceRanges { cidr: "10.96.0.0/16".parse()?, node_ports: 30000..=32767 },
+        service_ranges: ServiceRanges {
+            cidr: "10.96.0.0/16".parse()?,
+            node_ports: 30000..=32767,
+            reserved_ports: Vec::new(),
+        },
         extensions: Vec::new(),
         nodes: None,
         front_proxy: None,

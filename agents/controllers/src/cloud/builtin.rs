@@ -19,10 +19,6 @@ use crate::util::lookup::with_labels;
 
 const NAME: &str = "xebec";
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-/// The ports that a Service may not take on the nodes' addresses: SSH, the store, the API server, the overlay, the
-/// kubelet, the proxy's health check, and NodePorts.
-const RESERVED_PORTS: [RangeInclusive<i32>; 7] =
-    [22..=22, 2379..=2380, 6443..=6443, 8472..=8472, 10250..=10250, 10256..=10256, 30000..=32767];
 /// Maximum number of node addresses in a status. Each costs every proxy an entry per port.
 const NODE_ADDRESSES_MAX: usize = 32;
 
@@ -31,11 +27,15 @@ pub struct Builtin(Option<Arc<dyn LoadBalancers>>);
 
 impl Builtin {
     /// Creates a provider whose load balancers use `pool`, or the nodes' addresses if it is empty. With `None` it has
-    /// no load balancers.
-    pub fn new(informers: &Informers, pool: Option<Vec<RangeInclusive<Ipv4Addr>>>) -> Builtin {
+    /// no load balancers. No Service gets one of the `reserved_ports` on the nodes' addresses.
+    pub fn new(
+        informers: &Informers,
+        pool: Option<Vec<RangeInclusive<Ipv4Addr>>>,
+        reserved_ports: Vec<RangeInclusive<u16>>,
+    ) -> Builtin {
         let (nodes, slices) = (informers.of(), informers.of());
         Builtin(pool.map(|pool| {
-            Arc::new(Balancers { nodes, slices, allocator: Mutex::new(Allocator::new(pool)) })
+            Arc::new(Balancers { nodes, slices, allocator: Mutex::new(Allocator::new(pool, reserved_ports)) })
                 as Arc<dyn LoadBalancers>
         }))
     }
@@ -113,7 +113,8 @@ impl LoadBalancers for Balancers {
 
     fn reset(&self, services: &[Arc<Service>]) {
         let mut allocator = self.allocator.lock();
-        *allocator = Allocator::new(std::mem::take(&mut allocator.pool));
+        allocator.owners.clear();
+        allocator.held.clear();
         for service in services {
             allocator.hold(&ObjectKey::of(service.as_ref()), Some(service), []);
         }
@@ -157,13 +158,17 @@ enum Claim {
 /// yet, so that Services can be synced concurrently.
 pub(super) struct Allocator {
     pool: Vec<RangeInclusive<Ipv4Addr>>,
+    reserved_ports: Vec<RangeInclusive<u16>>,
     owners: BTreeMap<Claim, ObjectKey>,
     held: BTreeMap<ObjectKey, Vec<Claim>>,
 }
 
 impl Allocator {
-    pub(super) fn new(pool: Vec<RangeInclusive<Ipv4Addr>>) -> Allocator {
-        Allocator { pool, owners: BTreeMap::new(), held: BTreeMap::new() }
+    pub(super) fn new(
+        pool: Vec<RangeInclusive<Ipv4Addr>>,
+        reserved_ports: Vec<RangeInclusive<u16>>,
+    ) -> Allocator {
+        Allocator { pool, reserved_ports, owners: BTreeMap::new(), held: BTreeMap::new() }
     }
 
     /// Replaces the claims of a Service with `wanted` and those in its status, as far as they are free.
@@ -242,7 +247,8 @@ impl Allocator {
         let ports: Vec<PortStatus> = ports.collect();
         let claim = |port: &PortStatus| Claim::Port(port.port, port.protocol.clone());
         let is_taken = |port: &&PortStatus| {
-            RESERVED_PORTS.iter().any(|range| range.contains(&port.port))
+            u16::try_from(port.port)
+                .is_ok_and(|number| self.reserved_ports.iter().any(|range| range.contains(&number)))
                 || !self.is_free_for(&key, &claim(port))
         };
         if let Some(PortStatus { port, protocol, .. }) = ports.iter().find(is_taken) {

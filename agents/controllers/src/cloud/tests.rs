@@ -36,7 +36,7 @@ fn summary(outcome: Outcome) -> String {
 
 #[test]
 fn each_address_of_the_pool_has_one_owner() {
-    let mut allocator = Allocator::new(vec![ip(0)..=ip(3), ip(9)..=ip(9)]);
+    let mut allocator = Allocator::new(vec![ip(0)..=ip(3), ip(9)..=ip(9)], Vec::new());
     let nodes = BTreeSet::from([ip(2)]);
     let mut assign = |name, spec, address| summary(allocator.assign(&balanced(name, spec, address), &nodes));
     assert_eq!(assign("old", json!({}), Some(3)), "192.0.2.3");
@@ -56,7 +56,7 @@ fn each_address_of_the_pool_has_one_owner() {
 
 #[test]
 fn each_port_of_the_nodes_has_one_owner() {
-    let mut allocator = Allocator::new(Vec::new());
+    let mut allocator = Allocator::new(Vec::new(), vec![22..=22, 6443..=6443, 10250..=10250, 30000..=32767]);
     let mut assign = |name, ports: Value| {
         summary(allocator.on_nodes(&balanced(name, json!({"ports": ports}), None), &[ip(1)]))
     };

@@ -9,6 +9,7 @@ use k8s_cri::v1 as cri;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::config::Containerd;
 use crate::context::NodeContext;
 use crate::pod::identity::PodIdentity;
 use crate::pod::start_failure::{StartFailure, waiting};
@@ -47,12 +48,21 @@ impl ImagePuller {
             self.node.events.warning(object_ref.clone(), "Failed", text.clone());
             self.node.events.warning(object_ref.clone(), "Failed", "Error: ErrImagePull");
         };
-        let present = self
-            .node
-            .cri
-            .image(name)
-            .await
-            .map_err(|error| StartFailure::Blocked(waiting("ImageInspectError", error.to_string())))?;
+        let registries = match &self.node.config.containerd {
+            Containerd::Managed(managed) => Some(&managed.registries),
+            Containerd::Endpoint(_) => None,
+        };
+        let mut references = registries.map(|registries| registries.rewritten(name)).unwrap_or_default();
+        references.push(name.to_owned());
+        let mut present = None;
+        for reference in &references {
+            let found = self.node.cri.image(reference).await;
+            present = found
+                .map_err(|error| StartFailure::Blocked(waiting("ImageInspectError", error.to_string())))?;
+            if present.is_some() {
+                break;
+            }
+        }
         let policy = spec.image_pull_policy.as_deref().unwrap_or("IfNotPresent");
         match (policy, present) {
             ("IfNotPresent" | "Never", Some(image)) => {
@@ -75,15 +85,23 @@ impl ImagePuller {
         let started_at = Instant::now();
         self.node.events.normal(object_ref.clone(), "Pulling", format!("Pulling image {name:?}"));
         let mut pulled = Err(String::new());
-        for auth in self.credentials(pod, name).await {
-            pulled = self
-                .node
-                .cri
-                .pull(name, auth, sandbox_config.clone())
-                .await
-                .map_err(|error| error.to_string());
-            if pulled.is_ok() {
-                break;
+        let credentials = self.credentials(pod, name).await;
+        'references: for reference in &references {
+            for auth in &credentials {
+                let auth = auth.clone().or_else(|| registries?.default_credentials(reference));
+                pulled = self
+                    .node
+                    .cri
+                    .pull(reference, auth, sandbox_config.clone())
+                    .await
+                    .map_err(|error| error.to_string());
+                match &pulled {
+                    Ok(_) => break 'references,
+                    Err(error) if reference != name => {
+                        tracing::warn!(reference, error, "failed to pull from a mirror")
+                    }
+                    Err(_) => {}
+                }
             }
         }
         let reference = pulled.map_err(|error| {

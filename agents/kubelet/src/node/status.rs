@@ -97,11 +97,13 @@ pub(crate) fn status(
     now: Timestamp,
 ) -> NodeStatus {
     let address = |kind: &str, address: String| NodeAddress { type_: kind.to_owned(), address };
+    let mut addresses = vec![address("InternalIP", config.node_ip.to_string())];
+    if let Some(external_ip) = config.external_ip {
+        addresses.push(address("ExternalIP", external_ip.to_string()));
+    }
+    addresses.push(address("Hostname", config.node_name.clone()));
     NodeStatus {
-        addresses: Some(vec![
-            address("InternalIP", config.node_ip.to_string()),
-            address("Hostname", config.node_name.clone()),
-        ]),
+        addresses: Some(addresses),
         capacity: Some(resources(
             config,
             machine.unreserved(Reserved::default()),

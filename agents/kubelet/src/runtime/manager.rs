@@ -60,7 +60,12 @@ pub(crate) struct RuntimeManager {
 impl RuntimeManager {
     pub(crate) fn new(node: Arc<NodeContext>, csi: Arc<CsiVolumes>) -> RuntimeManager {
         RuntimeManager {
-            volumes: VolumeManager::new(&node.config.root_dir, node.client.clone(), csi),
+            volumes: VolumeManager::new(
+                &node.config.root_dir,
+                node.client.clone(),
+                csi,
+                node.config.token_key.clone(),
+            ),
             puller: ImagePuller::new(node.clone()),
             // Starting containers is mostly CPU-bound.
             limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),

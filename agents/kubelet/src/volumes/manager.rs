@@ -79,8 +79,13 @@ pub(crate) struct VolumeContext<'a> {
 }
 
 impl VolumeManager {
-    pub(crate) fn new(root_dir: &Path, client: Client, csi: Arc<CsiVolumes>) -> VolumeManager {
-        let tokens = TokenManager::new(client.clone());
+    pub(crate) fn new(
+        root_dir: &Path,
+        client: Client,
+        csi: Arc<CsiVolumes>,
+        token_key: tokio::sync::watch::Receiver<Option<String>>,
+    ) -> VolumeManager {
+        let tokens = TokenManager::new(client.clone(), token_key);
         VolumeManager { root_dir: root_dir.to_owned(), tokens, client, csi, resolved: Mutex::default() }
     }
 
@@ -597,7 +602,8 @@ mod tests {
             let (events, _) =
                 client::event_queue::channel(client::Recorder::new(client.clone(), "kubelet", "node"));
             let csi = Arc::new(CsiVolumes::load(root.path(), "node", client.clone(), events));
-            let made = VolumeManager::new(root.path(), client.clone(), csi).set_up(&content).await;
+            let token_key = tokio::sync::watch::channel(None).1;
+            let made = VolumeManager::new(root.path(), client.clone(), csi, token_key).set_up(&content).await;
             assert!(made.is_err_and(|error| error.to_string().contains(expected)), "{expected}");
         }
         Ok(())

@@ -10,12 +10,16 @@ use client::kube::api::PostParams;
 use client::kube::{Api, Client};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::backoff::after;
 use crate::pod::identity::PodIdentity;
 
 /// Maximum age at which a token is refreshed regardless of its lifetime, as upstream.
 const RENEW_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How far ahead of this node's clock a token may have been issued. One from later may not be valid yet once the
+/// master's clock is corrected, so it is replaced at each sync of its pod.
+const AHEAD_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 /// Why no token was issued.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +33,7 @@ pub(crate) enum TokenError {
 /// Cached tokens, by pod, ServiceAccount, audience and lifetime.
 pub(crate) struct TokenManager {
     client: Client,
+    signing_key: watch::Receiver<Option<String>>,
     cached: Mutex<HashMap<Key, CachedToken>>,
 }
 
@@ -45,14 +50,26 @@ pub(crate) struct CachedToken {
     pub(crate) token: String,
     renew_at: Timestamp,
     pub(crate) expires: Timestamp,
+    /// The time of issue on the master's clock.
+    issued: Timestamp,
+    /// The ID of the key that was known to sign when the token was requested.
+    signing_key: Option<String>,
+}
+
+impl CachedToken {
+    fn is_fresh(&self, signing_key: Option<&str>, now: Timestamp) -> bool {
+        now < self.renew_at
+            && self.issued.duration_since(now) <= AHEAD_MAX
+            && self.signing_key.as_deref() == signing_key
+    }
 }
 
 impl TokenManager {
-    pub(crate) fn new(client: Client) -> TokenManager {
-        TokenManager { client, cached: Mutex::default() }
+    pub(crate) fn new(client: Client, signing_key: watch::Receiver<Option<String>>) -> TokenManager {
+        TokenManager { client, signing_key, cached: Mutex::default() }
     }
 
-    /// Returns a token, refreshing it after 80% of its lifetime. If the refresh fails, returns the cached
+    /// Returns a token, refreshing it after 80% of its lifetime or when another key signs. If the refresh fails, returns the cached
     /// token for as long as it is valid.
     pub(crate) async fn get(
         &self,
@@ -69,12 +86,13 @@ impl TokenManager {
             seconds,
         };
         let cached = self.cached.lock().get(&key).cloned();
+        let signing_key = self.signing_key.borrow().clone();
         if let Some(cached) = &cached
-            && cached.renew_at > now
+            && cached.is_fresh(signing_key.as_deref(), now)
         {
             return Ok(cached.clone());
         }
-        match self.request(pod, &key, now).await {
+        match self.request(pod, &key, signing_key, now).await {
             Ok(fresh) => {
                 self.cached.lock().insert(key, fresh.clone());
                 Ok(fresh)
@@ -88,7 +106,13 @@ impl TokenManager {
         self.cached.lock().retain(|key, _| key.uid != uid);
     }
 
-    async fn request(&self, pod: &PodIdentity, key: &Key, now: Timestamp) -> Result<CachedToken, TokenError> {
+    async fn request(
+        &self,
+        pod: &PodIdentity,
+        key: &Key,
+        signing_key: Option<String>,
+        now: Timestamp,
+    ) -> Result<CachedToken, TokenError> {
         let audiences = Some(&key.audience).filter(|audience| !audience.is_empty()).cloned();
         let spec = TokenRequestSpec {
             audiences: audiences.map(|audience| vec![audience]),
@@ -111,6 +135,35 @@ impl TokenManager {
         let expires = status.expiration_timestamp.ok_or(TokenError::Incomplete("expiration time"))?.0;
         let lifetime = expires.duration_since(now).max(SignedDuration::ZERO);
         let lifetime = Duration::try_from(lifetime).unwrap_or_default();
-        Ok(CachedToken { token, renew_at: after(now, (lifetime * 4 / 5).min(RENEW_MAX)), expires })
+        let issued = response.metadata.creation_timestamp.map_or(now, |time| time.0);
+        Ok(CachedToken {
+            token,
+            renew_at: after(now, (lifetime * 4 / 5).min(RENEW_MAX)),
+            expires,
+            issued,
+            signing_key,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_is_replaced_after_a_key_rotation_or_a_step_of_the_clock() -> Result<(), jiff::Error> {
+        let at = |minutes: i64| Timestamp::from_second(minutes * 60);
+        let signing_key = Some("old".to_owned());
+        let token = CachedToken {
+            token: String::new(),
+            issued: at(120)?,
+            renew_at: at(168)?,
+            expires: at(180)?,
+            signing_key,
+        };
+        assert!(token.is_fresh(Some("old"), at(119)?) && token.is_fresh(Some("old"), at(167)?));
+        assert!(!token.is_fresh(Some("old"), at(168)?) && !token.is_fresh(Some("old"), at(0)?));
+        assert!(!token.is_fresh(Some("new"), at(121)?));
+        Ok(())
     }
 }

@@ -17,6 +17,7 @@ use transport::Stream;
 use transport::listener::{ConnectionLimits, Connections, Listener, Shutdown};
 
 use super::forward::{FORWARDED_MAX, Forwarder, Origin, Transport};
+use super::overrides::Overrides;
 use super::zone::{Lookup, Zone};
 
 /// Maximum number of in-flight UDP queries. Excess queries are dropped, and resolvers retry. Twice the
@@ -35,6 +36,7 @@ const ALIASES_MAX: usize = 8;
 /// The DNS server state.
 pub(crate) struct Dns {
     zone: RwLock<Zone>,
+    overrides: Overrides,
     forwarder: Forwarder,
 }
 
@@ -55,7 +57,12 @@ impl Listeners {
 impl Dns {
     /// Creates a server that is authoritative for `zone` and forwards other queries.
     pub(crate) fn new(zone: Zone, forwarder: Forwarder) -> Dns {
-        Dns { zone: RwLock::new(zone), forwarder }
+        Dns { zone: RwLock::new(zone), overrides: Overrides::default(), forwarder }
+    }
+
+    /// Adds host entries and stub domains.
+    pub(crate) fn with_overrides(self, overrides: Overrides) -> Dns {
+        Dns { overrides, ..self }
     }
 
     /// Modifies the zone under its write lock.
@@ -154,11 +161,12 @@ impl Dns {
         let outside = query.query_class() != DNSClass::IN;
         let found = if outside { Lookup::Outside } else { self.look_up(query, query.name()) };
         if found == Lookup::Outside {
-            if let Some(forwarded) = self.forwarder.forward(raw, origin).await {
+            if let Some(forwarded) = self.forward(query.name(), raw, origin).await {
                 return Some(forwarded);
             }
+            let forwarder = self.overrides.forwarder(query.name()).unwrap_or(&self.forwarder);
             response.metadata.response_code =
-                if self.forwarder.has_upstream() { ResponseCode::ServFail } else { ResponseCode::Refused };
+                if forwarder.has_upstream() { ResponseCode::ServFail } else { ResponseCode::Refused };
             return response.to_vec().ok();
         }
         self.fill(&mut response, query, found, origin).await;
@@ -171,7 +179,18 @@ impl Dns {
     }
 
     fn look_up(&self, query: &Query, name: &hickory_proto::rr::Name) -> Lookup {
-        self.zone.read().look_up(name, query.query_type())
+        let kind = query.query_type();
+        self.overrides.look_up(name, kind).unwrap_or_else(|| self.zone.read().look_up(name, kind))
+    }
+
+    /// Forwards a query for `name` to the servers of its stub domain, or else to the upstream resolvers.
+    async fn forward(&self, name: &hickory_proto::rr::Name, raw: &[u8], origin: Origin) -> Option<Vec<u8>> {
+        let Some(stub) = self.overrides.forwarder(name) else {
+            return self.forwarder.forward(raw, origin).await;
+        };
+        // All forwarded queries share one limit, which leaves room for cluster names.
+        let _slot = self.forwarder.take_slot(origin.address)?;
+        stub.forward(raw, origin).await
     }
 
     async fn fill(&self, response: &mut Message, query: &Query, mut found: Lookup, origin: Origin) {
@@ -224,7 +243,7 @@ impl Dns {
         question.edns.clone_from(&response.edns);
         question.add_query(Query::query(target.clone(), kind));
         let Ok(raw) = question.to_vec() else { return };
-        let Some(raw) = self.forwarder.forward(&raw, origin).await else { return };
+        let Some(raw) = self.forward(target, &raw, origin).await else { return };
         if let Ok(upstream_response) = Message::from_vec(&raw) {
             response.metadata.response_code = upstream_response.metadata.response_code;
             response.metadata.truncation = upstream_response.metadata.truncation;

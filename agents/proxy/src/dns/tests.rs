@@ -168,6 +168,39 @@ async fn external_names_are_forwarded() {
     }
 }
 
+#[tokio::test]
+async fn host_entries_and_stub_domains_take_precedence() {
+    let name = |text: &str| Name::from_ascii(text).expect("a name");
+    let parse = |config| super::Overrides::new(&config, &name("cluster.local."), &[[10, 96, 0, 10].into()]);
+    let (stub, closed) = (upstream().await, SocketAddr::from(([127, 0, 0, 1], 1)));
+    let config = crate::DnsOverrides {
+        hosts: vec![("nas.corp.example".to_owned(), [192, 0, 2, 9].into())],
+        stub_domains: vec![
+            ("corp.example".to_owned(), stub),
+            ("down.corp.example".to_owned(), closed),
+            ("local".to_owned(), stub),
+        ],
+    };
+    let dns = Dns::new(zone(), Forwarder::new(Vec::new())).with_overrides(parse(config).expect("valid"));
+    for (qname, kind, code, data) in [
+        ("NAS.corp.example.", RecordType::A, ResponseCode::NoError, &["192.0.2.9"][..]),
+        ("nas.corp.example.", RecordType::AAAA, ResponseCode::NoError, &[]),
+        ("git.corp.example.", RecordType::A, ResponseCode::NoError, &["192.0.2.1"]),
+        ("git.down.corp.example.", RecordType::A, ResponseCode::ServFail, &[]),
+        ("notcorp.example.", RecordType::A, ResponseCode::Refused, &[]),
+        ("web.default.svc.cluster.local.", RecordType::A, ResponseCode::NoError, &["10.96.1.1"]),
+    ] {
+        let data = data.iter().map(|text| (*text).to_owned()).collect();
+        assert_eq!(resolve(&dns, &name(qname), kind).await, (code, data), "{qname}");
+    }
+    for (domain, server) in [("svc.cluster.local", stub), ("corp.example", ([10, 96, 0, 10], 53).into())] {
+        assert!(
+            parse(crate::DnsOverrides { stub_domains: vec![(domain.to_owned(), server)], hosts: Vec::new() })
+                .is_err()
+        );
+    }
+}
+
 fn local(transport: Transport) -> Origin {
     Origin { address: [127, 0, 0, 1].into(), transport }
 }

@@ -24,6 +24,8 @@ fn state() -> State {
         cluster_domain: "cluster.local".to_owned(),
         cluster_dns: Ipv4Addr::new(10, 96, 0, 10),
         dns_listen: Ipv4Addr::new(169, 254, 20, 10),
+        api_port: Some(7443),
+        dns_overrides: Default::default(),
         upstream_dns: Vec::new(),
         replaced: Default::default(),
     };

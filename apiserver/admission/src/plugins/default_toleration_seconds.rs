@@ -1,4 +1,4 @@
-//! DefaultTolerationSeconds: lets a pod tolerate the not-ready and unreachable taints for five minutes unless
+//! DefaultTolerationSeconds: lets a pod tolerate the not-ready and unreachable taints for a while unless
 //! it already tolerates them. The upstream counterpart is `plugin/pkg/admission/defaulttolerationseconds`.
 
 use apimachinery::ApiError;
@@ -11,9 +11,17 @@ use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
 
-const SECONDS: i64 = 300;
+/// Upstream's default for both taints.
+const DEFAULT_SECONDS: u32 = 300;
 
-pub(super) struct DefaultTolerationSeconds;
+/// The time for which a pod stays on a failed node unless it says otherwise.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DefaultTolerationSeconds {
+    /// Seconds on a node that is not ready. `None` means 300.
+    pub not_ready: Option<u32>,
+    /// Seconds on a node that is unreachable. `None` means 300.
+    pub unreachable: Option<u32>,
+}
 
 #[async_trait]
 impl Plugin for DefaultTolerationSeconds {
@@ -27,14 +35,17 @@ impl Plugin for DefaultTolerationSeconds {
 
     async fn mutate(&self, request: &mut AdmissionRequest, _view: &dyn View) -> Result<(), ApiError> {
         let Some(pod) = request.object.as_mut() else { return Ok(()) };
-        for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+        for (key, seconds) in [
+            ("node.kubernetes.io/not-ready", self.not_ready),
+            ("node.kubernetes.io/unreachable", self.unreachable),
+        ] {
             let tolerated = items(&pod["spec"]["tolerations"]).iter().any(|t| tolerates(t, key));
             if !tolerated {
                 array_mut(&mut pod["spec"], "tolerations").push(json!({
                     "key": key,
                     "operator": "Exists",
                     "effect": "NoExecute",
-                    "tolerationSeconds": SECONDS,
+                    "tolerationSeconds": seconds.unwrap_or(DEFAULT_SECONDS),
                 }));
             }
         }

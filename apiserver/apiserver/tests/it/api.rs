@@ -121,6 +121,7 @@ impl Api {
             service_ranges: ServiceRanges {
                 cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), 28),
                 node_ports: 30000..=30003,
+                reserved_ports: Vec::new(),
             },
             extensions: Vec::new(),
             nodes: None,

@@ -1,6 +1,9 @@
 //! Bound service account tokens (KEP-1205): JWTs that any master can sign and verify, and that are valid only
 //! while the objects they are bound to exist. The upstream counterpart is `pkg/serviceaccount`.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError, RwLock};
+
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use jiff::Timestamp;
@@ -122,28 +125,88 @@ pub enum KeyError {
     Unsupported(#[source] jsonwebtoken::errors::Error),
 }
 
+/// One key pair.
+struct Key {
+    private: EncodingKey,
+    public: DecodingKey,
+    algorithm: Algorithm,
+    jwk: Jwk,
+}
+
+impl Key {
+    fn from_pem(pem: &[u8]) -> Result<Key, KeyError> {
+        let (private, algorithm) = match EncodingKey::from_ec_pem(pem) {
+            Ok(key) => (key, Algorithm::ES256),
+            Err(_) => (EncodingKey::from_rsa_pem(pem).map_err(KeyError::Unsupported)?, Algorithm::RS256),
+        };
+        let mut jwk = Jwk::from_encoding_key(&private, algorithm).map_err(KeyError::Unsupported)?;
+        jwk.common.key_id = key_id(&jwk.algorithm);
+        jwk.common.public_key_use = Some(PublicKeyUse::Signature);
+        let public = DecodingKey::from_jwk(&jwk).map_err(KeyError::Unsupported)?;
+        Ok(Key { private, public, algorithm, jwk })
+    }
+}
+
+/// The keys that a signer shares with its verifiers. There is at least one, and the first signs.
+#[derive(Clone)]
+struct Keys(Arc<RwLock<Arc<[Key]>>>);
+
+impl Keys {
+    fn parse(pem: &[u8]) -> Result<Arc<[Key]>, KeyError> {
+        let text = String::from_utf8_lossy(pem);
+        let blocks = private_key_blocks(&text);
+        if blocks.is_empty() {
+            return Err(KeyError::Unsupported(jsonwebtoken::errors::ErrorKind::InvalidKeyFormat.into()));
+        }
+        blocks.into_iter().map(|block| Key::from_pem(block.as_bytes())).collect()
+    }
+
+    fn current(&self) -> Arc<[Key]> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// Returns the PEM blocks of `pem` that hold private keys, in order and without a final line break.
+pub fn private_key_blocks(pem: &str) -> Vec<&str> {
+    const END: &str = "PRIVATE KEY-----";
+    let mut blocks = Vec::new();
+    for (start, _) in pem.match_indices("-----BEGIN ") {
+        let rest = &pem[start..];
+        let is_private = rest.lines().next().is_some_and(|line| line.contains(END));
+        // The first match is in the BEGIN line.
+        if is_private && let Some((end, _)) = rest.match_indices(END).nth(1) {
+            blocks.push(&rest[..end + END.len()]);
+        }
+    }
+    blocks
+}
+
 /// A signer of service account tokens.
 pub struct TokenSigner {
-    key: EncodingKey,
-    algorithm: Algorithm,
-    public: Jwk,
+    keys: Keys,
     issuer: String,
     audiences: Vec<String>,
 }
 
 impl TokenSigner {
-    /// Creates a signer from a PEM private key. `audiences` are the API server's own and default to the
-    /// issuer.
+    /// Creates a signer from PEM private keys. The first signs, and the tokens of all are valid. `audiences` are the
+    /// API server's own and default to the issuer.
     pub fn from_pem(pem: &[u8], issuer: &str, audiences: Vec<String>) -> Result<Self, KeyError> {
-        let (key, algorithm) = match EncodingKey::from_ec_pem(pem) {
-            Ok(key) => (key, Algorithm::ES256),
-            Err(_) => (EncodingKey::from_rsa_pem(pem).map_err(KeyError::Unsupported)?, Algorithm::RS256),
-        };
-        let mut public = Jwk::from_encoding_key(&key, algorithm).map_err(KeyError::Unsupported)?;
-        public.common.key_id = key_id(&public.algorithm);
-        public.common.public_key_use = Some(PublicKeyUse::Signature);
+        let keys = Keys(Arc::new(RwLock::new(Keys::parse(pem)?)));
         let audiences = if audiences.is_empty() { vec![issuer.to_owned()] } else { audiences };
-        Ok(Self { key, algorithm, public, issuer: issuer.to_owned(), audiences })
+        Ok(Self { keys, issuer: issuer.to_owned(), audiences })
+    }
+
+    /// Replaces the keys of this signer and of its verifiers. On error, the previous ones stay.
+    pub fn set_keys(&self, pem: &[u8]) -> Result<(), KeyError> {
+        let keys = Keys::parse(pem)?;
+        *self.keys.0.write().unwrap_or_else(PoisonError::into_inner) = keys;
+        Ok(())
+    }
+
+    /// Returns the `kid` of each key, starting with the one that signs.
+    pub fn key_ids(&self) -> Vec<String> {
+        self.keys.current().iter().filter_map(|key| key.jwk.common.key_id.clone()).collect()
     }
 
     /// Returns the issuer.
@@ -158,35 +221,39 @@ impl TokenSigner {
 
     /// Returns the public key set served at `/openid/v1/jwks`.
     pub fn jwks(&self) -> JwkSet {
-        JwkSet { keys: vec![self.public.clone()] }
+        JwkSet { keys: self.keys.current().iter().map(|key| key.jwk.clone()).collect() }
     }
 
     /// Returns the OIDC discovery document served at `/.well-known/openid-configuration`.
     pub fn discovery(&self) -> Value {
+        let name = |key: &Key| if key.algorithm == Algorithm::ES256 { "ES256" } else { "RS256" };
+        let algorithms: BTreeSet<&str> = self.keys.current().iter().map(name).collect();
         serde_json::json!({
             "issuer": self.issuer,
             "jwks_uri": format!("{}/openid/v1/jwks", self.issuer),
             "response_types_supported": ["id_token"],
             "subject_types_supported": ["public"],
-            "id_token_signing_alg_values_supported": [self.algorithm_name()],
+            "id_token_signing_alg_values_supported": algorithms,
         })
     }
 
-    /// Returns a verifier for this signer's tokens.
-    pub fn verifier(&self) -> Result<TokenVerifier, KeyError> {
-        TokenVerifier::new(&self.jwks(), &self.issuer, self.audiences.clone())
+    /// Returns a verifier for this signer's tokens, which follows [`TokenSigner::set_keys`].
+    pub fn verifier(&self) -> TokenVerifier {
+        TokenVerifier {
+            keys: self.keys.clone(),
+            issuer: self.issuer.clone(),
+            audiences: self.audiences.clone(),
+        }
     }
 
     /// Signs `claims` without validating them.
     pub fn sign(&self, claims: &Claims) -> Result<String, KeyError> {
-        let mut header = Header::new(self.algorithm);
+        let keys = self.keys.current();
+        let key = keys.first().expect("invariant: a signer has a key");
+        let mut header = Header::new(key.algorithm);
         header.typ = None;
-        header.kid = self.public.common.key_id.clone();
-        jsonwebtoken::encode(&header, claims, &self.key).map_err(KeyError::Unsupported)
-    }
-
-    fn algorithm_name(&self) -> &'static str {
-        if self.algorithm == Algorithm::ES256 { "ES256" } else { "RS256" }
+        header.kid = key.jwk.common.key_id.clone();
+        jsonwebtoken::encode(&header, claims, &key.private).map_err(KeyError::Unsupported)
     }
 }
 
@@ -227,29 +294,12 @@ fn der(tag: u8, content: &[&[u8]]) -> Vec<u8> {
 
 /// A verifier of service account tokens.
 pub struct TokenVerifier {
-    keys: Vec<(Algorithm, DecodingKey)>,
+    keys: Keys,
     issuer: String,
     audiences: Vec<String>,
 }
 
 impl TokenVerifier {
-    /// Creates a verifier for these public keys and this issuer. `audiences` are the API server's own.
-    pub fn new(keys: &JwkSet, issuer: &str, audiences: Vec<String>) -> Result<Self, KeyError> {
-        let keys = keys
-            .keys
-            .iter()
-            .map(|jwk| {
-                let key = DecodingKey::from_jwk(jwk).map_err(KeyError::Unsupported)?;
-                let algorithm = match key.family() {
-                    jsonwebtoken::AlgorithmFamily::Rsa => Algorithm::RS256,
-                    _ => Algorithm::ES256,
-                };
-                Ok((algorithm, key))
-            })
-            .collect::<Result<_, KeyError>>()?;
-        Ok(Self { keys, issuer: issuer.to_owned(), audiences })
-    }
-
     /// Verifies the signature, issuer, validity period and audience, without reading the store. Empty
     /// `audiences` means the API server's own. Returns the claims and the matching audiences.
     pub fn verify(
@@ -322,13 +372,13 @@ impl TokenVerifier {
 
     fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
         // The key ID is only a hint (RFC 7515), and there are few keys, so each is tried.
-        for (algorithm, key) in &self.keys {
+        for key in self.keys.current().iter() {
             // The caller checks the audience, and the validity period against the time that it was given.
-            let mut validation = Validation::new(*algorithm);
+            let mut validation = Validation::new(key.algorithm);
             validation.required_spec_claims.clear();
             validation.validate_exp = false;
             validation.validate_aud = false;
-            if let Ok(data) = jsonwebtoken::decode::<Claims>(token, key, &validation) {
+            if let Ok(data) = jsonwebtoken::decode::<Claims>(token, &key.public, &validation) {
                 return Ok(data.claims);
             }
         }

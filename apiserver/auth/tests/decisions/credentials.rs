@@ -47,7 +47,7 @@ async fn authenticate(secret: Option<Value>, credentials: Credentials<'_>) -> Re
     let signer = TokenSigner::from_pem(key.as_bytes(), ISSUER, Vec::new()).expect("a signer");
     let stored = secret.map(|s| ("secrets/kube-system/bootstrap-token-abcdef".to_owned(), s));
     let objects = Arc::new(Objects(HashMap::from_iter(stored)));
-    let authenticator = Authenticator::new(signer.verifier().expect("a verifier"), objects);
+    let authenticator = Authenticator::new(signer.verifier(), objects);
     authenticator.authenticate(&credentials, at(0)).await.map(|f| f.user).map_err(|e| e.to_string())
 }
 

@@ -81,7 +81,7 @@ async fn present(
     token: &str,
     now: Timestamp,
 ) -> Result<auth::UserInfo, AuthnError> {
-    let authenticator = Authenticator::new(signer.verifier().expect("a verifier"), Arc::new(objects));
+    let authenticator = Authenticator::new(signer.verifier(), Arc::new(objects));
     let credentials = Credentials { bearer_token: Some(token), path: "/api", ..Default::default() };
     authenticator.authenticate(&credentials, now).await.map(|found| found.user)
 }
@@ -163,7 +163,7 @@ async fn audiences_separate_tokens() {
         error.to_string(),
         format!(r#"token audiences ["vault"] is invalid for the target audiences [{ISSUER:?}]"#)
     );
-    let authenticator = Authenticator::new(signer.verifier().expect("a verifier"), Arc::new(objects));
+    let authenticator = Authenticator::new(signer.verifier(), Arc::new(objects));
     let review = json!({"spec": {"token": token, "audiences": ["vault", "x"]}});
     let review = auth::reviews::token_review(&review, &authenticator, at(1)).await.expect("a review");
     assert_eq!(review["status"]["authenticated"], true);

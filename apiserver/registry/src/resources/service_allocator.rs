@@ -32,6 +32,8 @@ pub struct ServiceRanges {
     pub cidr: Ipv4Net,
     /// NodePort range.
     pub node_ports: RangeInclusive<u16>,
+    /// The ports of the hosts themselves, which are never allocated even if the range has them.
+    pub reserved_ports: Vec<u16>,
 }
 
 impl ServiceRanges {
@@ -393,6 +395,13 @@ impl Allocator<'_> {
             );
             return Err(self.invalid(FieldError::invalid(path, port, reason)));
         }
+        if self.ranges.reserved_ports.contains(&port) {
+            return Err(self.invalid(FieldError::invalid(
+                path,
+                port,
+                "provided port is reserved for the nodes",
+            )));
+        }
         if self.is_allocated(PORTS, &port.to_string())? {
             return Err(self.invalid(FieldError::invalid(path, port, "provided port is already allocated")));
         }
@@ -406,7 +415,9 @@ impl Allocator<'_> {
         let found = self.probe(count, PORTS, |index| {
             let port = start + index;
             // A port already chosen for this Service has no allocation key yet.
-            if u16::try_from(port).is_ok_and(|port| chosen.contains(&port)) {
+            if u16::try_from(port)
+                .is_ok_and(|port| chosen.contains(&port) || self.ranges.reserved_ports.contains(&port))
+            {
                 String::new()
             } else {
                 port.to_string()
@@ -461,6 +472,7 @@ mod tests {
         ServiceRanges {
             cidr: Ipv4Net::new_assert(Ipv4Addr::new(10, 96, 0, 0), prefix_length),
             node_ports: 30000..=32767,
+            reserved_ports: Vec::new(),
         }
     }
 

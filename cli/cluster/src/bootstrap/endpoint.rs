@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::components::Components;
 use crate::files;
-use crate::networking::API_PORT;
 
 const FILE: &str = "endpoint.json";
 /// The kubeconfig context of the shared address. It is not a valid name for a master.
@@ -58,10 +57,10 @@ impl Endpoint {
     }
 
     /// Returns the name and URL of the kubeconfig context that outlives any one master, if there is one.
-    pub fn context(&self) -> Option<(String, String)> {
+    pub fn context(&self, api_port: u16) -> Option<(String, String)> {
         let url = match self.load_balancer() {
-            Some(it) => format!("https://{}:{}", it.host(), it.port_u16().unwrap_or(API_PORT)),
-            None => format!("https://{}:{API_PORT}", self.vip?),
+            Some(it) => format!("https://{}:{}", it.host(), it.port_u16().unwrap_or(api_port)),
+            None => format!("https://{}:{api_port}", self.vip?),
         };
         Some((CONTEXT.to_owned(), url))
     }

@@ -15,7 +15,7 @@ use crate::files;
 use crate::pki::ca_rotation::CAS;
 use crate::pki::cluster_cas::{ClusterCas, ETCD_CA, ETCD_CLIENT, PER_MASTER, issue_for_master};
 use crate::pki::node_cert_rotation::NodeCertificates;
-use crate::pki::x509::{self, CA_LIFETIME};
+use crate::pki::x509;
 
 const DAY_SECONDS: i64 = 24 * 3600;
 /// The remaining lifetime below which a certificate fails the check.
@@ -110,7 +110,7 @@ impl HostCertificates {
         let cas = ClusterCas::load_or_create(&self.pki, now)?;
         if let Some(node) = &self.node {
             let subject = x509::subject(&NodeCertificates::read(node)?.serving)?;
-            NodeCertificates::joined(node, &cas.ca.issue(&subject, CA_LIFETIME, now)?)?;
+            NodeCertificates::joined(node, &cas.ca.issue_lasting(&subject, now)?)?;
         }
         cas.issue_admin_credentials(&self.pki, &self.kubeconfig, &self.contexts, now)
     }

@@ -8,13 +8,13 @@ use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
 use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
 use crate::files;
-use crate::pki::cluster_cas::{ClusterCas, MasterNames, issue_master_certificates};
+use crate::pki::cluster_cas::{ClusterCas, MasterNames, ensure_master_certificates};
 use crate::pki::{ca_rotation, join_token};
 
 /// Returns the name and URL of each context of the admin kubeconfig, starting with the default.
 pub fn urls(cluster: &Cluster) -> Vec<(String, String)> {
     let masters = cluster.masters.iter().map(|master| (master.name.clone(), master.url()));
-    endpoint(cluster).context().into_iter().chain(masters).collect()
+    endpoint(cluster).context(cluster.networking.api_port).into_iter().chain(masters).collect()
 }
 
 fn endpoint(cluster: &Cluster) -> Endpoint {
@@ -25,7 +25,7 @@ fn endpoint(cluster: &Cluster) -> Endpoint {
 pub fn prepare(cluster_dir: &ClusterDir, cluster: &Cluster, now: OffsetDateTime) -> Result<()> {
     ca_rotation::resume(&cluster_dir.pki())?;
     let cas = ClusterCas::load_or_create(&cluster_dir.pki(), now)?;
-    cas.issue_admin_credentials(&cluster_dir.pki(), &cluster_dir.admin_kubeconfig(), &urls(cluster), now)?;
+    cas.ensure_admin_credentials(&cluster_dir.pki(), &cluster_dir.admin_kubeconfig(), &urls(cluster), now)?;
     for master in &cluster.masters {
         let dir = cluster_dir.master(&master.name);
         let names = MasterNames {
@@ -35,7 +35,7 @@ pub fn prepare(cluster_dir: &ClusterDir, cluster: &Cluster, now: OffsetDateTime)
             tls_sans: endpoint(cluster).names(),
             peer_address: master.peer_ip().into(),
         };
-        issue_master_certificates(&cluster_dir.pki(), &dir, &names, &cluster.networking, now)?;
+        ensure_master_certificates(&cluster_dir.pki(), &dir, &names, &cluster.networking, now)?;
         files::write_json(&dir.join("config.json"), &master_config(cluster_dir, cluster, master))?;
     }
     if !cluster_dir.join_token().exists() {

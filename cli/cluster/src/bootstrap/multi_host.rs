@@ -24,15 +24,15 @@ use crate::backup::recovery_key::{self, RecoveryKey};
 use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::master_config::{MasterConfig, VirtualIp};
 use crate::files;
-use crate::networking::{API_PORT, Networking, PEER_PORT, resolve};
+use crate::networking::{Networking, PEER_PORT, resolve};
 use crate::pki::ca_rotation;
 use crate::pki::cluster_cas::{
-    ADMIN_RENEWAL_INTERVAL, ClusterCas, MasterNames, issue_master_certificates, renew_admin,
-    write_admin_kubeconfig,
+    ClusterCas, MasterNames, ensure_master_certificates, renew_admin, write_admin_kubeconfig,
 };
 use crate::succession::{Generation, Pending, Succession};
 
-/// The interval at which the saved list of masters is compared with the Raft membership.
+/// The interval at which the saved list of masters is compared with the Raft membership, and the admin certificate
+/// with the clock.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings of a standalone master, which is one that `xebec up` does not manage.
@@ -193,17 +193,12 @@ impl SharedConfig {
         Ok(())
     }
 
-    /// Changes the address of the local master `name`. One that has no data has not joined, so only its own copy
-    /// of the list has the old address.
-    pub fn relocate(&mut self, name: &str, address: Ipv4Addr, has_data: bool) -> Result<()> {
+    /// Changes the address of the local master `name` in its own copy of the list. The other masters must not have it as
+    /// a member; see [`super::relocation`].
+    pub(crate) fn relocate(&mut self, name: &str, address: Ipv4Addr) -> Result<()> {
         self.current = self.current().clone();
         let Some(previous) = self.current.remove(name) else { return self.add(name, address) };
         if !self.current.is_empty() {
-            ensure!(
-                !has_data,
-                "the other masters know {name} at {previous}, so it cannot move to {address}; run `xebec member \
-                 remove {name}` on another master, delete `cluster` and `master` in --dir, and join with a new token"
-            );
             return self.add(name, address);
         }
         if let Some(initial) = self.masters.get_mut(name).filter(|initial| **initial == previous) {
@@ -220,7 +215,7 @@ impl SharedConfig {
             id,
             name: name.clone(),
             peer_address: format!("{address}:{PEER_PORT}"),
-            client_url: url(address),
+            client_url: self.networking.api_url(address),
         };
         let numbered = self.masters.iter().zip(1..);
         let mut members: Vec<Member> =
@@ -235,7 +230,10 @@ impl SharedConfig {
 
     /// Returns the name and API server URL of each current master.
     pub fn urls(&self) -> Vec<(String, String)> {
-        self.current().iter().map(|(name, address)| (name.clone(), url(*address))).collect()
+        self.current()
+            .iter()
+            .map(|(name, address)| (name.clone(), self.networking.api_url(*address)))
+            .collect()
     }
 
     /// Returns the peer address of each current master.
@@ -250,13 +248,15 @@ impl SharedConfig {
             format!("{name} is not a master of this cluster (masters: {}); pass --address to add it", known())
         })?;
         let (members, endpoint) = (self.members(), Endpoint::read(&shared_dir(dir))?);
-        let me = members.iter().find(|member| member.name == name && member.client_url == url(address));
+        let me = members
+            .iter()
+            .find(|member| member.name == name && member.client_url == self.networking.api_url(address));
         Ok(MasterConfig {
             cluster_id: self.id.clone(),
             member: me.cloned().context("invariant: every configured master is a member")?,
             members,
             api_addresses: [address, Ipv4Addr::LOCALHOST]
-                .map(|ip| SocketAddr::new(IpAddr::V4(ip), API_PORT))
+                .map(|ip| SocketAddr::new(IpAddr::V4(ip), self.networking.api_port))
                 .to_vec(),
             dir: master_dir(dir),
             pki: shared_dir(dir),
@@ -273,7 +273,11 @@ impl SharedConfig {
     pub(crate) fn contexts(&self, dir: &Path) -> Result<Vec<(String, String)>> {
         let (mut masters, local) = (self.urls(), owner(dir));
         masters.sort_by_key(|(name, _)| Some(name) != local.as_ref());
-        Ok(Endpoint::read(&shared_dir(dir))?.context().into_iter().chain(masters).collect())
+        Ok(Endpoint::read(&shared_dir(dir))?
+            .context(self.networking.api_port)
+            .into_iter()
+            .chain(masters)
+            .collect())
     }
 }
 
@@ -300,17 +304,13 @@ pub fn maintain_admin_kubeconfig(shared: &Path, store: StoreHandle, tasks: &Task
 }
 
 async fn maintain(shared: PathBuf, dir: PathBuf, store: StoreHandle, task: Task) {
-    let mut renewed_at: Option<tokio::time::Instant> = None;
     loop {
-        let mut outcome =
-            save_master_list(&shared, &dir, &store).context("failed to update the list of masters");
-        if renewed_at.is_none_or(|at| at.elapsed() >= ADMIN_RENEWAL_INTERVAL) {
-            match renew_admin_certificate(&shared, &dir) {
-                Ok(()) => renewed_at = Some(tokio::time::Instant::now()),
-                Err(error) => outcome = Err(error.context("failed to renew the admin certificate")),
-            }
-        }
-        task.report(outcome);
+        let saved = save_master_list(&shared, &dir, &store).context("failed to update the list of masters");
+        task.report(
+            renew_admin_certificate(&shared, &dir)
+                .context("failed to renew the admin certificate")
+                .and(saved),
+        );
         tokio::time::sleep(SYNC_INTERVAL).await;
     }
 }
@@ -352,7 +352,8 @@ pub(crate) fn masters_of(dir: &Path, name: &str) -> Result<(BTreeMap<String, Ipv
         let known: Vec<&str> = masters.keys().map(String::as_str).collect();
         format!("{name} is not a master of this cluster; set --name to one of {}", known.join(", "))
     })?;
-    let (peer_address, client_url) = (format!("{address}:{PEER_PORT}"), url(address));
+    let (peer_address, client_url) =
+        (format!("{address}:{PEER_PORT}"), shared_config.networking.api_url(address));
     Ok((masters, Member { id: ANONYMOUS, name, peer_address, client_url }))
 }
 
@@ -371,10 +372,6 @@ pub(crate) fn reset_to_survivor(
         ..SharedConfig::read(&shared)?
     };
     files::write_json(&config_file(&shared), &shared_config)
-}
-
-fn url(address: Ipv4Addr) -> String {
-    format!("https://{address}:{API_PORT}")
 }
 
 /// Returns the directory of this master's certificates and data.
@@ -443,7 +440,7 @@ pub struct Notes {
     pub recovery_key: Option<RecoveryKey>,
 }
 
-/// Builds a standalone master's configuration and issues its certificates.
+/// Builds a standalone master's configuration and issues the certificates that it lacks.
 pub fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(MasterConfig, Notes)> {
     let dir = std::path::absolute(&options.dir)?;
     let name = options.name.as_str();
@@ -509,7 +506,7 @@ pub fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(MasterCon
     ca_rotation::resume(&shared)?;
     let cas = ClusterCas::load_or_create(&shared, now)?;
     let kubeconfig = admin_kubeconfig(&dir);
-    cas.issue_admin_credentials(&shared, &kubeconfig, &shared_config.contexts(&dir)?, now)?;
+    cas.ensure_admin_credentials(&shared, &kubeconfig, &shared_config.contexts(&dir)?, now)?;
     let names = MasterNames {
         member: config.member.id,
         name,
@@ -517,10 +514,12 @@ pub fn prepare(options: &SetupOptions, now: OffsetDateTime) -> Result<(MasterCon
         tls_sans: config.tls_sans.clone(),
         peer_address: config.peer_address()?.ip(),
     };
-    issue_master_certificates(&shared, &config.dir, &names, &config.networking, now)?;
+    ensure_master_certificates(&shared, &config.dir, &names, &config.networking, now)?;
     let recovery_key = (!path.exists()).then(|| recovery_key::create(&shared)).transpose()?;
     // Written last, so that its presence implies that the other files exist.
-    files::write_json(&path, &shared_config)?;
+    if SharedConfig::read(&shared).ok().as_ref() != Some(&shared_config) {
+        files::write_json(&path, &shared_config)?;
+    }
     messages.push(format!("admin kubeconfig written to {}", kubeconfig.display()));
     Ok((config, Notes { messages, recovery_key }))
 }
@@ -582,20 +581,20 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sole_master_or_one_that_never_joined_can_move() -> Result<()> {
+    fn sole_master_keeps_its_id_when_it_moves() -> Result<()> {
         let address = |last| Ipv4Addr::new(10, 0, 0, last);
         let first = [NamedAddress { name: "a".to_owned(), address: address(1) }];
         let mut shared_config = SharedConfig::new("id".to_owned(), &first, &Networking::default())?;
-        shared_config.relocate("a", address(2), true)?;
+        shared_config.relocate("a", address(2))?;
         let moved = shared_config.config("a", Path::new("/x"))?;
         assert_eq!((moved.member.id, moved.member.peer_address.as_str()), (MemberId(1), "10.0.0.2:2380"));
         assert_eq!(moved.members.len(), 1);
 
         shared_config.add("b", address(33))?;
-        shared_config.relocate("b", address(3), false)?;
+        shared_config.relocate("b", address(3))?;
         assert_eq!(shared_config.peer_addresses(), ["10.0.0.2:2380", "10.0.0.3:2380"]);
-        let error = shared_config.relocate("b", address(4), true).expect_err("b has joined");
-        assert!(error.to_string().contains("xebec member remove b"), "{error}");
+        let error = shared_config.relocate("b", address(2)).expect_err("a is there");
+        assert!(error.to_string().contains("already used by a"), "{error}");
         Ok(())
     }
 

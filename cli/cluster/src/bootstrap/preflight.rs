@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which a host on the same link responds.
 const VIP_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const CLOCK_SKEW_WARNING: SignedDuration = SignedDuration::from_secs(5);
-/// The skew beyond which a master's new certificates are not yet valid for the others.
+/// The skew beyond which the node certificates that a master signs are not yet valid for the others.
 const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 /// Returns this host's IPv4 addresses, each with the label of its link.
@@ -66,8 +66,8 @@ pub fn check_address(address: Ipv4Addr) -> Result<()> {
 }
 
 /// Fails if a port of a master is in use.
-pub fn check_ports(address: Ipv4Addr) -> Result<()> {
-    for (address, port) in [(address, API_PORT), (address, PEER_PORT), (Ipv4Addr::LOCALHOST, API_PORT)] {
+pub fn check_ports(address: Ipv4Addr, api_port: u16) -> Result<()> {
+    for (address, port) in [(address, api_port), (address, PEER_PORT), (Ipv4Addr::LOCALHOST, api_port)] {
         TcpListener::bind((address, port)).with_context(|| {
             format!(
                 "cannot listen on {address}:{port}; find the process that uses it with `ss -ltnp` and stop it"

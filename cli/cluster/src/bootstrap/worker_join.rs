@@ -9,7 +9,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use auth::JoinToken;
 use http::Uri;
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,10 @@ use time::OffsetDateTime;
 use crate::bootstrap::join_client::JoinClient;
 use crate::components::Components;
 use crate::files;
+use crate::pki::cluster_cas::tolerate;
 use crate::pki::node_cert_rotation::NodeCertificates;
-use crate::pki::x509::{self, CertKeyPair, Subject};
+use crate::pki::node_renewal::{self, Outcome};
+use crate::pki::x509::{self, CertKeyPair, CertificateAuthority, Subject};
 
 const LEADER_FLOOR_FILE: &str = "leader-floor";
 
@@ -80,30 +82,57 @@ pub fn is_ready(node: &Value) -> bool {
 }
 
 /// Returns the join response and node certificates saved by an earlier run, or joins the cluster if they are
-/// missing or expired.
+/// missing, or have expired and the masters refuse to renew them.
 pub async fn load_or_join(
     dir: &Path,
     servers: &[Uri],
     token: impl FnOnce() -> Result<JoinToken>,
     name: &str,
 ) -> Result<(JoinResponse, NodeCertificates)> {
-    if let Ok((response, certificates)) = load_saved(dir)
-        && certificates.are_valid(OffsetDateTime::now_utc())
-    {
-        ensure_same_name(dir, name)?;
-        return Ok((response, certificates));
-    }
-    let (response, pair) = join(servers, &token()?, name).await?;
+    let token = match load_saved(dir) {
+        Err(_) => token()?,
+        Ok((_, certificates)) => {
+            // If no master responds, the worker starts anyway and keeps asking.
+            let is_expired = !certificates.are_valid(OffsetDateTime::now_utc());
+            if !is_expired || node_renewal::renew(dir, servers).await.ok() != Some(Outcome::Rejected) {
+                ensure_same_name(dir, name)?;
+                return load_saved(dir);
+            }
+            token().context(node_renewal::ADVICE)?
+        }
+    };
+    let (response, pair) = join(servers, &token, name).await?;
     forget_leader_floor(dir)?;
     let certificates = save(dir, &response, &pair)?;
     Ok((response, certificates))
 }
 
 /// Saves the result of a join in a worker's directory.
-pub fn save(dir: &Path, response: &JoinResponse, pair: &CertKeyPair) -> Result<NodeCertificates> {
+fn save(dir: &Path, response: &JoinResponse, pair: &CertKeyPair) -> Result<NodeCertificates> {
     let certificates = NodeCertificates::joined(dir, pair)?;
     files::write_json(&dir.join("cluster.json"), response)?;
     Ok(certificates)
+}
+
+/// Prepares the directory of a master's own node, and keeps its certificate if that is in order. `describe` adds the
+/// cluster's settings to a certificate.
+pub fn save_colocated(
+    dir: &Path,
+    ca: &CertificateAuthority,
+    subject: &Subject,
+    describe: impl FnOnce(String) -> Result<JoinResponse>,
+    now: OffsetDateTime,
+) -> Result<()> {
+    let saved = load_saved(dir).ok().filter(|(_, saved)| saved.client == saved.serving);
+    let usable = saved
+        .and_then(|(_, saved)| CertKeyPair::from_pem(&saved.client))
+        .filter(|pair| ca.has_issued(pair, subject, now));
+    let pair = match &usable {
+        Some(pair) if x509::is_lasting(&pair.cert, now) => pair.clone(),
+        // No token or CSR yields a certificate for a master's name, so this one must not need renewal.
+        _ => ca.issue_lasting(subject, now)?,
+    };
+    tolerate(save(dir, &describe(pair.cert.clone())?, &pair).map(drop), usable.is_some())
 }
 
 /// Returns the revision at which the latest leader that the worker in `dir` has followed began its term, or 0 if it has

@@ -10,7 +10,7 @@ use serde_json::Value;
 use time::OffsetDateTime;
 
 use crate::clients::admin::{Admin, Masters};
-use crate::clients::certificates::{PROBES_MAX, Report, Request, call};
+use crate::clients::certificates::{PROBES_MAX, Report, Request, call, on_all};
 use crate::pki::ca_rotation::{self, Phase};
 use crate::pki::x509::{self, CertKeyPair};
 
@@ -20,24 +20,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const KUBELET_PORT: u16 = 10250;
 const EXTENSION_TRUST_PATH: &str =
     "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
-
-/// Sends `request` to one master after the other.
-async fn on_all(admin: &Admin, masters: &Masters, request: &Request) -> Result<Vec<Report>> {
-    let mut reports = Vec::new();
-    for (name, url) in &masters.urls {
-        let report = call(admin, url, request).await.with_context(|| {
-            format!(
-                "the CA rotation stopped at {name}; it needs every master, and continues if you run it again"
-            )
-        })?;
-        ensure!(
-            report.masters.iter().all(|member| masters.urls.iter().any(|(known, _)| known == member)),
-            "a master has joined meanwhile; run this command again"
-        );
-        reports.push(report);
-    }
-    Ok(reports)
-}
 
 /// Returns the ID of the rotation in which a master has switched to the new CAs.
 fn switched(reports: &[Report]) -> Option<String> {

@@ -54,6 +54,16 @@ pub struct ComponentArgs {
     /// addresses of its bridge].
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     load_balancer_pool: Vec<String>,
+    /// Ports for NodePort Services. Saved, and inherited by joining masters [default: 30000-32767].
+    #[arg(long, value_name = "FIRST-LAST", value_parser = port_range)]
+    service_node_port_range: Option<RangeInclusive<u16>>,
+    /// Time for which a new pod stays on a node that is not ready, unless it has such a toleration itself. Saved, and
+    /// inherited by joining masters [default: 300].
+    #[arg(long, value_name = "SECONDS")]
+    default_not_ready_toleration_seconds: Option<u32>,
+    /// The same for a node that is unreachable [default: 300].
+    #[arg(long, value_name = "SECONDS")]
+    default_unreachable_toleration_seconds: Option<u32>,
 }
 
 impl ComponentArgs {
@@ -65,6 +75,11 @@ impl ComponentArgs {
         vip: Option<Ipv4Addr>,
     ) -> Result<Components> {
         let mut components = self.switches.apply(saved);
+        components.node_port_range = self.service_node_port_range.clone().or(components.node_port_range);
+        components.not_ready_toleration_seconds =
+            self.default_not_ready_toleration_seconds.or(components.not_ready_toleration_seconds);
+        components.unreachable_toleration_seconds =
+            self.default_unreachable_toleration_seconds.or(components.unreachable_toleration_seconds);
         if !self.load_balancer_pool.is_empty() {
             let ranges = self.load_balancer_pool.iter().filter(|text| *text != "none");
             let ranges = ranges
@@ -90,6 +105,19 @@ impl ComponentArgs {
         }
         Ok(components)
     }
+}
+
+/// Parses `FIRST-LAST` or `FIRST+OFFSET`, like kube-apiserver.
+fn port_range(text: &str) -> Result<RangeInclusive<u16>> {
+    let (first, second) = text.split_once(['-', '+']).unwrap_or((text, text));
+    let port =
+        |text: &str| text.trim().parse::<u16>().ok().context("expected FIRST-LAST, such as 30000-32767");
+    let (first, mut last) = (port(first)?, port(second)?);
+    if text.contains('+') {
+        last = first.checked_add(last).context("the last port is above 65535")?;
+    }
+    ensure!((1..=last).contains(&first), "the first port must be between 1 and the last");
+    Ok(first..=last)
 }
 
 fn bounds(text: &str) -> Result<RangeInclusive<Ipv4Addr>> {
@@ -148,5 +176,16 @@ mod tests {
         check("172.16.0.0/12", "at most");
         check("fd00::/120", "IPv6");
         check("192.0.2.9 --cloud-provider external", "no effect");
+    }
+
+    #[test]
+    fn port_ranges_are_validated() {
+        assert_eq!(
+            ["80-32767", "8000+10", "443"].map(|text| port_range(text).ok()),
+            [80..=32767, 8000..=8010, 443..=443].map(Some)
+        );
+        assert!(
+            ["0-10", "9-8", "1-65536", "65535+1", "", "a-b"].iter().all(|text| port_range(text).is_err())
+        );
     }
 }

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use apimachinery::names;
 use network::Subnet;
 
-use crate::networking::{NODE_CIDR_PREFIX, Networking};
+use crate::networking::{API_PORT, NODE_CIDR_PREFIX, Networking};
 
 /// Networking flags, with kubeadm's defaults.
 ///
@@ -46,6 +46,7 @@ impl NetworkingArgs {
             service_cidr: or_default(&self.service_cidr, services),
             pod_cidr: or_default(&self.pod_cidr, pods),
             cluster_domain: self.cluster_domain.clone().unwrap_or_else(|| "cluster.local".to_owned()),
+            api_port: API_PORT,
         };
         let (services, pods): (Subnet, Subnet) =
             (networking.service_cidr.parse()?, networking.pod_cidr.parse()?);
@@ -66,7 +67,7 @@ impl NetworkingArgs {
 
     /// Fails if a flag contradicts the settings of an existing cluster.
     pub fn ensure_matches(&self, networking: &Networking) -> Result<()> {
-        let Networking { service_cidr, pod_cidr, cluster_domain } = networking;
+        let Networking { service_cidr, pod_cidr, cluster_domain, .. } = networking;
         ensure!(
             self.matches(networking),
             "the cluster was created with --service-cidr {service_cidr} --pod-cidr {pod_cidr} --cluster-domain \

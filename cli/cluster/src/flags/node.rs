@@ -1,6 +1,7 @@
-//! The `--node-label` and `--node-taint` flags of `xebec worker` and `xebec master`.
+//! The flags that describe a node, of `xebec worker` and `xebec master --node`.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use apimachinery::names;
@@ -10,7 +11,7 @@ use client::k8s_openapi::api::core::v1::Taint;
 /// The value of `--node-taint` that stands for no taint.
 const NONE: &str = "none";
 
-/// The labels and taints with which a node registers.
+/// What a node registers with, and what its DNS server adds.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
     /// Label of this node. Can be repeated.
@@ -20,6 +21,18 @@ pub struct NodeArgs {
     /// node-role.kubernetes.io/control-plane:NoSchedule].
     #[arg(long, alias = "register-with-taints", value_name = "KEY[=VALUE]:EFFECT", value_delimiter = ',', value_parser = taint)]
     pub node_taint: Vec<String>,
+    /// Address at which this node is reached from outside, as through NAT. It is published as the Node's ExternalIP.
+    #[arg(long, value_name = "ADDRESS")]
+    pub node_external_ip: Option<Ipv4Addr>,
+    /// Number of pods that this node takes. The built-in pod network has 253 addresses for them [default: 110].
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_pods: Option<u32>,
+    /// Domain for which this node's cluster DNS asks another name server, such as corp.example=10.0.0.53. Can be repeated.
+    #[arg(long, value_name = "DOMAIN=ADDRESS[:PORT]", value_delimiter = ',', value_parser = stub_domain)]
+    pub dns_stub_domain: Vec<(String, SocketAddr)>,
+    /// Name that this node's cluster DNS answers itself, such as nas.example=10.0.0.9. Can be repeated.
+    #[arg(long, value_name = "NAME=ADDRESS", value_delimiter = ',', value_parser = host)]
+    pub dns_host: Vec<(String, IpAddr)>,
 }
 
 impl NodeArgs {
@@ -36,9 +49,39 @@ impl NodeArgs {
 
     /// Returns the flags as command-line arguments.
     pub fn to_args(&self) -> Vec<String> {
-        let labels = self.node_label.iter().map(|label| format!("--node-label={label}"));
-        labels.chain(self.node_taint.iter().map(|taint| format!("--node-taint={taint}"))).collect()
+        let mut args: Vec<String> =
+            self.node_label.iter().map(|label| format!("--node-label={label}")).collect();
+        args.extend(self.node_taint.iter().map(|taint| format!("--node-taint={taint}")));
+        args.extend(self.node_external_ip.map(|address| format!("--node-external-ip={address}")));
+        args.extend(self.max_pods.map(|count| format!("--max-pods={count}")));
+        args.extend(
+            self.dns_stub_domain
+                .iter()
+                .map(|(domain, server)| format!("--dns-stub-domain={domain}={server}")),
+        );
+        args.extend(self.dns_host.iter().map(|(name, address)| format!("--dns-host={name}={address}")));
+        args
     }
+}
+
+/// Splits `NAME=VALUE`, and returns the name in lower case and without a final dot.
+fn dns_entry(text: &str) -> Result<(String, &str)> {
+    let (name, value) = text.split_once('=').context("expected NAME=ADDRESS")?;
+    let name = name.trim_end_matches('.').to_lowercase();
+    let errors = names::dns1123_subdomain(&name);
+    ensure!(errors.is_empty(), "{}", errors.join(", "));
+    Ok((name, value))
+}
+
+fn stub_domain(text: &str) -> Result<(String, SocketAddr)> {
+    let (domain, server) = dns_entry(text)?;
+    let parsed = server.parse().or_else(|_| server.parse().map(|address| SocketAddr::new(address, 53)));
+    Ok((domain, parsed.ok().context("expected the name server's IP address, with an optional port")?))
+}
+
+fn host(text: &str) -> Result<(String, IpAddr)> {
+    let (name, address) = dns_entry(text)?;
+    Ok((name, address.parse()?))
 }
 
 fn check_pair(key: &str, value: &str) -> Result<()> {

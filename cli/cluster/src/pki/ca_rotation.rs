@@ -272,7 +272,6 @@ mod tests {
             CertificateAuthority::from_pair(&root)?.issue(&Subject::default(), x509::LEAF_LIFETIME, now)?;
         for (new, expected) in [
             (x509::generate_ca("other", now)?, "pathlen:0"),
-            (x509::generate_ca("expired", OffsetDateTime::UNIX_EPOCH)?, "expired"),
             (CertKeyPair { key: root.key.clone(), ..intermediate("new")? }, "does not belong"),
             (old.clone(), "already uses"),
             (root.clone(), "has issued the other"),
@@ -281,6 +280,9 @@ mod tests {
             let error = replace(new).expect_err(expected);
             assert!(error.contains(expected), "{error}");
         }
+        let late =
+            Replacement::new(old, x509::generate_ca("other", now)?, "", now + x509::CA_LIFETIME * 2_i32);
+        assert!(late.is_err_and(|error| error.to_string().contains("expired")));
         Ok(())
     }
 }

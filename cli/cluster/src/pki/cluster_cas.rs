@@ -12,15 +12,14 @@ use time::OffsetDateTime;
 use crate::files;
 use crate::networking::Networking;
 use crate::pki::reloading::Reloading;
-use crate::pki::x509::{
-    self, CA_LIFETIME, CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject, is_due,
-};
-use crate::pki::{ca_rotation, encryption_keys, kubeconfig};
+use crate::pki::x509::{self, CertKeyPair, CertificateAuthority, LEAF_LIFETIME, Subject};
+use crate::pki::{ca_rotation, encryption_keys, kubeconfig, token_keys};
 
-/// The interval at which callers should run [`renew_admin`].
-pub const ADMIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3600);
-/// The percentage of its lifetime after which the admin certificate is renewed.
-const ADMIN_RENEWAL_PERCENT: i64 = 70;
+/// The interval at which callers should run [`renew_admin`]. It is short because the clock may be stepped.
+pub const ADMIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The remaining lifetime at which the admin certificate is renewed: 30% of the whole.
+const ADMIN_REMAINING_MIN: time::Duration = time::Duration::days(110);
+const ADMIN_USER: &str = "kubernetes-admin";
 /// The base name of the etcd CA's files, in the shared PKI directory.
 pub const ETCD_CA: &str = "etcd-ca";
 /// The base name of the operator's etcd client certificate, in the shared PKI directory.
@@ -65,7 +64,7 @@ impl ClusterCas {
         let ca = CertificateAuthority::load_or_create(pki, "ca", "xebec-ca", now)?;
         CertificateAuthority::load_or_create(pki, "peer-ca", "xebec-peer-ca", now)?;
         let etcd_ca = CertificateAuthority::load_or_create(pki, ETCD_CA, "xebec-etcd-ca", now)?;
-        x509::load_or_create_token_key(&pki.join("service-account.key"))?;
+        token_keys::create_if_missing(pki)?;
         Ok(ClusterCas { ca, etcd_ca })
     }
 
@@ -77,22 +76,70 @@ impl ClusterCas {
         masters: &[(String, String)],
         now: OffsetDateTime,
     ) -> Result<()> {
-        let admin = Subject {
-            common_name: "kubernetes-admin".to_owned(),
-            organization: Some("system:masters".to_owned()),
-            ..Subject::default()
+        let admin = self.ca.issue(&admin_subject(), LEAF_LIFETIME, now)?;
+        let operator = self.etcd_ca.issue(&etcd_operator_subject(), LEAF_LIFETIME, now)?;
+        let rendered = kubeconfig::render(&self.ca.cert, ADMIN_USER, &admin, masters)?;
+        // `admin.crt` comes last, because it decides whether this is repeated.
+        let mut all = vec![(kubeconfig.to_owned(), rendered.as_bytes(), files::SECRET)];
+        all.extend(x509::pair_files(pki, ETCD_CLIENT, &operator));
+        all.extend(x509::pair_files(pki, "admin", &admin));
+        files::write_all(&all)
+    }
+
+    /// Like [`ClusterCas::issue_admin_credentials`], but keeps certificates that are in order. A master needs none of
+    /// these files to serve, so only the failure to write the first ones is an error.
+    pub(crate) fn ensure_admin_credentials(
+        &self,
+        pki: &Path,
+        kubeconfig: &Path,
+        masters: &[(String, String)],
+        now: OffsetDateTime,
+    ) -> Result<()> {
+        let is_fresh = |ca: &CertificateAuthority, name: &str, subject: Subject| {
+            saved_pair(pki, name)
+                .is_some_and(|pair| ca.has_issued(&pair, &subject, now + ADMIN_REMAINING_MIN))
         };
-        let admin = self.ca.issue(&admin, LEAF_LIFETIME, now)?;
-        x509::write_pair(pki, "admin", &admin)?;
-        // `root` keeps full access if etcd authentication is enabled later.
-        let operator = Subject { common_name: "root".to_owned(), ..Subject::default() };
-        x509::write_pair(pki, ETCD_CLIENT, &self.etcd_ca.issue(&operator, LEAF_LIFETIME, now)?)?;
-        write_admin_kubeconfig(pki, kubeconfig, masters)
+        let written = if is_fresh(&self.ca, "admin", admin_subject())
+            && is_fresh(&self.etcd_ca, ETCD_CLIENT, etcd_operator_subject())
+        {
+            write_admin_kubeconfig(pki, kubeconfig, masters)
+        } else {
+            self.issue_admin_credentials(pki, kubeconfig, masters, now)
+        };
+        tolerate(written, kubeconfig.exists())
     }
 }
 
-/// Issues a master's certificates and writes them to `dir`.
-pub(crate) fn issue_master_certificates(
+fn admin_subject() -> Subject {
+    Subject {
+        common_name: ADMIN_USER.to_owned(),
+        organization: Some(auth::MASTERS.to_owned()),
+        ..Subject::default()
+    }
+}
+
+/// `root` keeps full access if etcd authentication is enabled later.
+fn etcd_operator_subject() -> Subject {
+    Subject { common_name: "root".to_owned(), ..Subject::default() }
+}
+
+fn saved_pair(dir: &Path, name: &str) -> Option<CertKeyPair> {
+    x509::read_pair(&dir.join(format!("{name}.crt")), &dir.join(format!("{name}.key"))).ok()
+}
+
+/// Turns a failed write, as on a full disk, into a warning if the files that it would have replaced still work.
+pub(crate) fn tolerate(written: Result<()>, has_usable_files: bool) -> Result<()> {
+    match written {
+        Err(error) if has_usable_files => {
+            tracing::warn!(error = format!("{error:#}"), "keeping the previous file");
+            Ok(())
+        }
+        written => written,
+    }
+}
+
+/// Issues those of a master's certificates that are missing from `dir`, invalid or for other names.
+pub(crate) fn ensure_master_certificates(
     pki: &Path,
     dir: &Path,
     master: &MasterNames<'_>,
@@ -111,7 +158,18 @@ pub(crate) fn issue_master_certificates(
     let subjects =
         [serving(master, networking)?, kubelet_client, etcd, peer(master.member, master.peer_address)];
     for ((name, ca), subject) in PER_MASTER.into_iter().zip(subjects) {
-        x509::write_pair(dir, name, &issue_for_master(pki, ca, &subject, now)?)?;
+        let issuer = CertificateAuthority::load(pki, ca)?;
+        let chain = ca_rotation::chain(pki, ca)? + &issuer.cert;
+        let usable = saved_pair(dir, name).filter(|pair| issuer.has_issued(pair, &subject, now));
+        if !usable
+            .as_ref()
+            .is_some_and(|pair| pair.cert.ends_with(&chain) && x509::is_lasting(&pair.cert, now))
+        {
+            tolerate(
+                x509::write_pair(dir, name, &issue_for_master(pki, ca, &subject, now)?),
+                usable.is_some(),
+            )?;
+        }
     }
     Ok(())
 }
@@ -127,7 +185,7 @@ pub(crate) fn issue_for_master(
     now: OffsetDateTime,
 ) -> Result<CertKeyPair> {
     let issuer = CertificateAuthority::load(pki, ca)?;
-    let mut pair = issuer.issue(subject, CA_LIFETIME, now)?;
+    let mut pair = issuer.issue_lasting(subject, now)?;
     // A joining host knows only the hash of a CA, so the chain must include it.
     pair.cert += &(ca_rotation::chain(pki, ca)? + &issuer.cert);
     Ok(pair)
@@ -146,7 +204,7 @@ pub(crate) fn write_admin_kubeconfig(
 ) -> Result<()> {
     let ca = files::read_to_string(&pki.join("ca.crt"))?;
     let admin = x509::read_pair(&pki.join("admin.crt"), &pki.join("admin.key"))?;
-    files::write_secret(kubeconfig, kubeconfig::render(&ca, "kubernetes-admin", &admin, masters)?.as_bytes())
+    files::write_secret(kubeconfig, kubeconfig::render(&ca, ADMIN_USER, &admin, masters)?.as_bytes())
 }
 
 /// Reissues the admin certificate and kubeconfig when the certificate is close to expiry. Masters can run for
@@ -158,7 +216,7 @@ pub fn renew_admin(
     now: OffsetDateTime,
 ) -> Result<()> {
     let validity = x509::validity(&files::read_to_string(&pki.join("admin.crt"))?)?;
-    if !is_due(&validity, ADMIN_RENEWAL_PERCENT, now.unix_timestamp()) {
+    if validity.start <= now.unix_timestamp() && (now + ADMIN_REMAINING_MIN).unix_timestamp() < validity.end {
         return Ok(());
     }
     ClusterCas::load_or_create(pki, now)?.issue_admin_credentials(pki, kubeconfig, masters, now)

@@ -21,7 +21,7 @@ use time::OffsetDateTime;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use crate::pki::reloading::Reloading;
-use crate::pki::x509::{self, CA_LIFETIME, CertificateAuthority, Subject};
+use crate::pki::x509::{self, CertificateAuthority, Subject};
 
 /// A protocol version, named as in etcd's flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -60,7 +60,7 @@ impl EtcdTls {
     /// Returns a configuration with a new certificate for `subject`, which no client can verify.
     pub fn self_signed(self, subject: &Subject, now: OffsetDateTime) -> Result<TlsSource> {
         let ca = CertificateAuthority::from_pair(&x509::generate_ca("xebec-auto-tls", now)?)?;
-        let pair = ca.issue(subject, CA_LIFETIME, now)?;
+        let pair = ca.issue_lasting(subject, now)?;
         self.load(Vec::new(), move |_| (pair.cert.clone().into_bytes(), pair.key.clone().into_bytes()))
     }
 

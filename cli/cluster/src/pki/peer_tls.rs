@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 
 use crate::pki::cluster_cas::issue_peer_certificate;
 use crate::pki::reloading::Reloading;
-use crate::pki::x509::{self, CA_LIFETIME, CertificateAuthority, Subject};
+use crate::pki::x509::{self, CertificateAuthority, Subject};
 
 /// Returns a configuration that follows the files of the CA, the certificate and the key.
 pub fn from_files(ca: &Path, certificate: &Path, key: &Path) -> Result<PeerTls> {
@@ -38,7 +38,7 @@ pub fn unauthenticated(subject: &Subject, now: OffsetDateTime) -> Result<PeerTls
     const HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
     let key = KeyPair::try_from([HEADER, &[0; 32]].concat())?;
     let ca = CertificateAuthority::from_pair(&x509::ca_with_key(&key, "xebec-peer-auto-tls", now)?)?;
-    let pair = ca.issue(subject, CA_LIFETIME, now)?;
+    let pair = ca.issue_lasting(subject, now)?;
     from_pem(&ca.cert, &pair.cert, &pair.key)
 }
 

@@ -3,28 +3,28 @@
 
 use std::net::IpAddr;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, DnValue,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
     PublicKeyData, SanType,
 };
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, UnixTime};
+use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use time::{Duration, OffsetDateTime};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::der_parser::asn1_rs::Tag;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 use crate::files;
+use crate::pki::der;
 
 /// The lifetime of a CA certificate.
 pub const CA_LIFETIME: Duration = Duration::days(3650);
@@ -32,6 +32,11 @@ pub const CA_LIFETIME: Duration = Duration::days(3650);
 pub(crate) const LEAF_LIFETIME: Duration = Duration::days(365);
 /// The amount by which `notBefore` is backdated to tolerate clock skew.
 const BACKDATE: Duration = Duration::minutes(5);
+/// The `notBefore` of the CAs and of what a master issues to itself. No clock is earlier, so it does not matter what the
+/// issuer's clock showed, nor what that of a host without a battery shows (ADR 23).
+const ALWAYS: OffsetDateTime = OffsetDateTime::UNIX_EPOCH;
+/// The start of 2026. A clock that is earlier is wrong, and must not shorten the life of a new CA.
+const PLAUSIBLE_MIN: Duration = Duration::seconds(1_767_225_600);
 
 /// A certificate chain and its private key, PEM-encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +48,12 @@ pub struct CertKeyPair {
 }
 
 impl CertKeyPair {
+    /// Splits what [`CertKeyPair::pem`] has joined. Returns `None` if there is no key.
+    pub(crate) fn from_pem(pem: &str) -> Option<CertKeyPair> {
+        let key = *auth::private_key_blocks(pem).first()?;
+        Some(CertKeyPair { cert: format!("{}\n", pem.replace(key, "").trim()), key: format!("{key}\n") })
+    }
+
     /// Returns the chain and the key as one PEM bundle, which can be replaced atomically on disk.
     pub fn pem(&self) -> String {
         format!("{}\n{}", self.cert.trim_end(), self.key)
@@ -50,7 +61,7 @@ impl CertKeyPair {
 }
 
 /// The subject and subject alternative names of a certificate.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Subject {
     /// The common name, which Kubernetes takes as the user name.
     pub common_name: String,
@@ -66,6 +77,8 @@ pub struct Subject {
 pub struct CertificateAuthority {
     /// The CA's certificate in PEM.
     pub cert: String,
+    /// The DER-encoded subject of that certificate, which replaces the placeholder in `issuer`.
+    name: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -101,14 +114,22 @@ impl CertificateAuthority {
 
     /// Creates a CA from a bundle and the key of its first certificate.
     pub fn from_pair(pair: &CertKeyPair) -> Result<CertificateAuthority> {
-        let key = KeyPair::from_pem(&pair.key)?;
-        let matches =
-            with_first(&pair.cert, |ca| *ca.public_key().subject_public_key.data == *key.der_bytes())?;
-        ensure!(matches, "the key does not belong to the first certificate");
-        Ok(CertificateAuthority {
-            cert: pair.cert.clone(),
-            issuer: Issuer::from_ca_cert_pem(&pair.cert, key)?,
-        })
+        let key = key_pair(&pair.key)?;
+        ensure!(
+            public_key(&pair.cert)? == key.der_bytes(),
+            "the key does not belong to the first certificate"
+        );
+        let mut params = CertificateParams::default();
+        if let Some(id) = with_first(&pair.cert, subject_key_id)? {
+            params.key_identifier_method = KeyIdMethod::PreSpecified(id);
+        }
+        let name = with_first(&pair.cert, |ca| ca.subject().as_raw().to_vec())?;
+        Ok(CertificateAuthority { cert: pair.cert.clone(), name, issuer: Issuer::new(params, key) })
+    }
+
+    /// Returns a certificate that `issuer` has signed, in PEM and with this CA's name.
+    fn finish(&self, draft: &rcgen::Certificate) -> Result<String> {
+        der::with_names(draft, &self.name, None, self.issuer.key())
     }
 
     /// Issues a CA certificate with the name and key of `other`. With it in their chain, the certificates that
@@ -117,18 +138,36 @@ impl CertificateAuthority {
         let mut params = ca_params(now);
         params.not_after = OffsetDateTime::from_unix_timestamp(validity(&other.cert)?.end)?;
         params.use_authority_key_identifier_extension = true;
-        params.distinguished_name = with_first(&other.cert, subject_name)??;
         if let Some(id) = with_first(&other.cert, subject_key_id)? {
             params.key_identifier_method = KeyIdMethod::PreSpecified(id);
         }
-        Ok(params.signed_by(&KeyPair::from_pem(&other.key)?, &self.issuer)?.pem())
+        let subject = with_first(&other.cert, |other| other.subject().as_raw().to_vec())?;
+        let draft = params.signed_by(&key_pair(&other.key)?, &self.issuer)?;
+        der::with_names(&draft, &self.name, Some(&subject), self.issuer.key())
     }
 
-    /// Generates a key and issues a certificate for both server and client authentication.
-    pub fn issue(&self, subject: &Subject, validity: Duration, now: OffsetDateTime) -> Result<CertKeyPair> {
+    /// Generates a key and issues a certificate for both server and client authentication, which expires after
+    /// `lifetime`. It is valid at any earlier time, so it is only for those who hold this CA's key anyway.
+    pub fn issue(&self, subject: &Subject, lifetime: Duration, now: OffsetDateTime) -> Result<CertKeyPair> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let cert = leaf(subject, validity, now)?.signed_by(&key, &self.issuer)?;
-        Ok(CertKeyPair { cert: cert.pem(), key: key.serialize_pem() })
+        let draft = leaf(subject, ALWAYS..now + lifetime)?.signed_by(&key, &self.issuer)?;
+        Ok(CertKeyPair { cert: self.finish(&draft)?, key: key.serialize_pem() })
+    }
+
+    /// Like [`CertificateAuthority::issue`], for a certificate that lasts at least as long as this CA, whatever `now` is.
+    pub fn issue_lasting(&self, subject: &Subject, now: OffsetDateTime) -> Result<CertKeyPair> {
+        let own = Duration::seconds(validity(&self.cert)?.end - now.unix_timestamp());
+        self.issue(subject, CA_LIFETIME.max(own), now)
+    }
+
+    /// Returns whether `pair` is a matching pair that this CA has issued for `expected`, and is valid at `now`.
+    pub fn has_issued(&self, pair: &CertKeyPair, expected: &Subject, now: OffsetDateTime) -> bool {
+        let check = || {
+            let own = certificates(&self.cert)?.into_iter().take(1).collect();
+            verify(&certificates(&pair.cert)?[..1], own, now.unix_timestamp())?;
+            anyhow::Ok(public_key(&pair.cert)? == key_pair(&pair.key)?.der_bytes())
+        };
+        subject(&pair.cert).is_ok_and(|found| found == *expected) && check().unwrap_or(false)
     }
 
     /// Issues a certificate for the public key of a CSR. The CSR's own subject is ignored in favor of
@@ -136,8 +175,8 @@ impl CertificateAuthority {
     pub fn sign_request(&self, request_pem: &str, subject: &Subject, now: OffsetDateTime) -> Result<String> {
         let mut request = CertificateSigningRequestParams::from_pem(request_pem)
             .context("failed to parse the certificate request")?;
-        request.params = leaf(subject, LEAF_LIFETIME, now)?;
-        Ok(request.signed_by(&self.issuer)?.pem())
+        request.params = leaf(subject, now - BACKDATE..now + LEAF_LIFETIME)?;
+        self.finish(&request.signed_by(&self.issuer)?)
     }
 
     /// Signs a CSR with its requested names. `usages` are key usage names from the certificates API.
@@ -159,7 +198,7 @@ impl CertificateAuthority {
         params.not_before = now - BACKDATE;
         params.not_after = not_after;
         params.use_authority_key_identifier_extension = true;
-        Ok(request.signed_by(&self.issuer)?.pem())
+        self.finish(&request.signed_by(&self.issuer)?)
     }
 }
 
@@ -168,8 +207,8 @@ fn ca_params(now: OffsetDateTime) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages =
         vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-    params.not_before = now - BACKDATE;
-    params.not_after = now + CA_LIFETIME;
+    params.not_before = ALWAYS;
+    params.not_after = now.max(ALWAYS + PLAUSIBLE_MIN) + CA_LIFETIME;
     params
 }
 
@@ -227,20 +266,16 @@ fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     })
 }
 
-/// Copies a subject with its string types, because issuer names are compared byte by byte.
-fn subject_name(certificate: &X509Certificate<'_>) -> Result<DistinguishedName> {
-    let mut name = DistinguishedName::new();
-    for attribute in certificate.subject().iter_attributes() {
-        let oid: Vec<u64> = attribute.attr_type().iter().context("unsupported subject attribute")?.collect();
-        let text = attribute.as_str().context("unsupported subject attribute")?;
-        let value = match attribute.attr_value().tag() {
-            Tag::PrintableString => DnValue::PrintableString(text.try_into()?),
-            Tag::Ia5String => DnValue::Ia5String(text.try_into()?),
-            _ => DnValue::Utf8String(text.to_owned()),
-        };
-        name.push(DnType::from_oid(&oid), value);
-    }
-    Ok(name)
+/// Parses the first private key in `pem`, which may have other blocks before it.
+pub fn key_pair(pem: &str) -> Result<KeyPair> {
+    let der = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .context("expected an unencrypted private key in PEM")?;
+    Ok(KeyPair::try_from(&der)?)
+}
+
+/// Returns the public key of the first certificate in `pem`, without its algorithm.
+pub(crate) fn public_key(pem: &str) -> Result<Vec<u8>> {
+    with_first(pem, |certificate| certificate.public_key().subject_public_key.data.to_vec())
 }
 
 fn allow(params: &mut CertificateParams, usage: &str) -> Result<()> {
@@ -258,6 +293,18 @@ fn allow(params: &mut CertificateParams, usage: &str) -> Result<()> {
 pub fn certificate_request(subject: &Subject) -> Result<(String, String)> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     Ok((key.serialize_pem(), named(subject)?.serialize_request(&key)?.pem()?))
+}
+
+/// Returns a CSR in PEM for the existing key in `pem`.
+pub(crate) fn request_with_key(subject: &Subject, pem: &str) -> Result<String> {
+    Ok(named(subject)?.serialize_request(&key_pair(pem)?)?.pem()?)
+}
+
+/// Verifies the signature of a CSR, and returns its key in the form of [`public_key`] and whether it is for `expected`.
+pub(crate) fn read_request(pem: &str, expected: &Subject) -> Result<(Vec<u8>, bool)> {
+    let request = CertificateSigningRequestParams::from_pem(pem).context("invalid certificate request")?;
+    let is_expected = request.params.distinguished_name == named(expected)?.distinguished_name;
+    Ok((request.public_key.der_bytes().to_vec(), is_expected))
 }
 
 /// Returns a certificate's validity period in Unix seconds.
@@ -303,51 +350,63 @@ pub fn issuing_cas(bundle: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<'
         .collect()
 }
 
-/// Loads the PEM-encoded ServiceAccount token signing key, generating it on first use.
-pub(crate) fn load_or_create_token_key(path: &Path) -> Result<String> {
-    if !path.exists() {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        files::write_secret(path, key.serialize_pem().as_bytes())?;
-    }
-    files::read_to_string(path)
-}
-
 /// Reads a certificate and its key.
 pub fn read_pair(cert: &Path, key: &Path) -> Result<CertKeyPair> {
     Ok(CertKeyPair { cert: files::read_to_string(cert)?, key: files::read_to_string(key)? })
 }
 
-/// Verifies that a certificate is signed by the CA and has not expired. Checking at startup gives a clear
-/// error instead of failed handshakes later.
-pub fn ensure_signed(cert: &Path, ca: &Path) -> Result<()> {
-    let read = |path: &Path| -> Result<Vec<CertificateDer<'static>>> {
-        let pem = files::read_to_string(path)?;
-        CertificateDer::pem_slice_iter(pem.as_bytes())
-            .collect::<Result<_, _>>()
-            .with_context(|| format!("invalid PEM certificate in {}", path.display()))
-    };
+/// Verifies that `chain` is that of a client of one of `cas` at `time`, in Unix seconds.
+pub(crate) fn verify(
+    chain: &[CertificateDer<'_>],
+    cas: Vec<CertificateDer<'static>>,
+    time: i64,
+) -> Result<()> {
     let mut roots = RootCertStore::empty();
-    for root in read(ca)? {
-        roots.add(root).with_context(|| format!("invalid CA certificate in {}", ca.display()))?;
+    for ca in cas {
+        roots.add(ca).context("invalid CA certificate")?;
     }
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
-    let chain = read(cert)?;
-    let (own, others) = chain.split_first().with_context(|| format!("{} is empty", cert.display()))?;
-    verifier.verify_client_cert(own, others, UnixTime::now()).map(|_| ()).with_context(|| {
+    let (own, others) = chain.split_first().context("no PEM certificate")?;
+    let time = UnixTime::since_unix_epoch(std::time::Duration::from_secs(time.try_into()?));
+    verifier.verify_client_cert(own, others, time)?;
+    Ok(())
+}
+
+/// Verifies that a certificate is signed by the CA and has not expired. Checking at startup gives a clear
+/// error instead of failed handshakes later.
+pub fn ensure_signed(cert: &Path, ca: &Path) -> Result<()> {
+    let read =
+        |path: &Path| certificates(&files::read_to_string(path)?).with_context(|| path.display().to_string());
+    verify(&read(cert)?, read(ca)?, OffsetDateTime::now_utc().unix_timestamp()).with_context(|| {
         format!(
             "{} is not a valid certificate for the CA {}; copy both files again from the same cluster \
-             (`xebec up` reissues certificates on every start)",
+             (`xebec up` replaces invalid certificates when it starts)",
             cert.display(),
             ca.display()
         )
     })
 }
 
+/// Returns the files `NAME.key` and `NAME.crt` in `dir`, for [`files::write_all`].
+pub(crate) fn pair_files<'a>(dir: &Path, name: &str, pair: &'a CertKeyPair) -> [(PathBuf, &'a [u8], u32); 2] {
+    [
+        (dir.join(format!("{name}.key")), pair.key.as_bytes(), files::SECRET),
+        (dir.join(format!("{name}.crt")), pair.cert.as_bytes(), files::PUBLIC),
+    ]
+}
+
 /// Writes `NAME.crt` and `NAME.key` into `dir`.
 pub fn write_pair(dir: &Path, name: &str, pair: &CertKeyPair) -> Result<()> {
-    files::write_secret(&dir.join(format!("{name}.key")), pair.key.as_bytes())?;
-    files::write(&dir.join(format!("{name}.crt")), pair.cert.as_bytes())
+    files::write_all(&pair_files(dir, name, pair))
+}
+
+/// Returns whether the certificate in `pem` is valid at any earlier time, and for half of [`CA_LIFETIME`] from `now`.
+pub(crate) fn is_lasting(pem: &str, now: OffsetDateTime) -> bool {
+    validity(pem).is_ok_and(|validity| {
+        validity.start <= ALWAYS.unix_timestamp()
+            && validity.end > (now + CA_LIFETIME / 2_i32).unix_timestamp()
+    })
 }
 
 fn distinguished_name(common_name: &str, organization: Option<&str>) -> DistinguishedName {
@@ -370,13 +429,13 @@ fn named(subject: &Subject) -> Result<CertificateParams> {
     Ok(params)
 }
 
-fn leaf(subject: &Subject, validity: Duration, now: OffsetDateTime) -> Result<CertificateParams> {
+fn leaf(subject: &Subject, validity: Range<OffsetDateTime>) -> Result<CertificateParams> {
     let mut params = named(subject)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    params.not_before = now - BACKDATE;
-    params.not_after = now + validity;
+    params.not_before = validity.start;
+    params.not_after = validity.end;
     params.use_authority_key_identifier_extension = true;
     Ok(params)
 }
@@ -398,5 +457,61 @@ mod tests {
         assert!(is_due(&validity, 70, 1700));
         assert!(!is_due(&validity, 90, 1899));
         assert!(is_due(&validity, 90, 3000));
+    }
+
+    /// OpenSSL makes the CAs and verifies the result, so it shares no code with the issuer.
+    #[test]
+    fn names_of_corporate_cas_are_kept() -> Result<()> {
+        let (tmp, now) = (tempfile::tempdir()?, OffsetDateTime::now_utc());
+        let dir = tmp.path();
+        let openssl = |line: &str| {
+            let output =
+                std::process::Command::new("openssl").args(line.split(' ')).current_dir(dir).output()?;
+            ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+            Ok(())
+        };
+        let previous = CertificateAuthority::load_or_create(dir, "previous", "previous", now)?;
+        for (generate, name) in [
+            ("genrsa -traditional -out ca.key 2048", "/DC=com/DC=example/DC=corp/CN=Issuing"),
+            ("ecparam -genkey -name secp384r1 -out ca.key", "/C=DE/O=Müller/OU=a/OU=b/CN=x/CN=y"),
+            ("ecparam -genkey -name prime256v1 -noout -out ca.key", "/O=a/OU=b+OU=c/CN=d+serialNumber=1"),
+        ] {
+            openssl(generate)?;
+            openssl(&format!("req -x509 -utf8 -multivalue-rdn -key ca.key -subj {name} -out ca.crt"))?;
+            let ca = CertificateAuthority::load(dir, "ca")?;
+            let user = Subject { common_name: "user".to_owned(), ..Subject::default() };
+            let pair = read_pair(&dir.join("ca.crt"), &dir.join("ca.key"))?;
+            files::write(&dir.join("cross.crt"), previous.cross_sign(&pair, now)?.as_bytes())?;
+            for leaf in [
+                ca.issue_lasting(&user, now)?.cert,
+                ca.sign_request(&certificate_request(&user)?.1, &user, now)?,
+            ] {
+                files::write(&dir.join("leaf.crt"), leaf.as_bytes())?;
+                ensure_signed(&dir.join("leaf.crt"), &dir.join("ca.crt"))?;
+                openssl("verify -CAfile ca.crt leaf.crt")?;
+                openssl("verify -CAfile previous.crt -untrusted cross.crt leaf.crt")?;
+                assert!(openssl("verify -CAfile previous.crt leaf.crt").is_err());
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn lasting_certificates_do_not_depend_on_the_clock_of_their_issuer() -> Result<()> {
+        let now = OffsetDateTime::now_utc();
+        let subject = Subject { common_name: "a".to_owned(), ..Subject::default() };
+        let other = CertificateAuthority::from_pair(&generate_ca("ca", now)?)?;
+        for clock in [ALWAYS, now - Duration::days(700), now + Duration::hours(2), now + CA_LIFETIME] {
+            let ca = CertificateAuthority::from_pair(&generate_ca("ca", clock)?)?;
+            let pair = ca.issue_lasting(&subject, clock)?;
+            assert!(validity(&ca.cert)?.contains(&now.unix_timestamp()), "{clock}");
+            assert!(ca.has_issued(&pair, &subject, now) && ca.has_issued(&pair, &subject, ALWAYS), "{clock}");
+            assert!(
+                !other.has_issued(&pair, &subject, now) && !ca.has_issued(&pair, &Subject::default(), now)
+            );
+            let mismatched = CertKeyPair { key: certificate_request(&subject)?.0, ..pair };
+            assert!(!ca.has_issued(&mismatched, &subject, now));
+        }
+        Ok(())
     }
 }

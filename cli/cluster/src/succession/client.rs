@@ -3,7 +3,7 @@
 //! Both sides are authenticated by the API CA. The client is in `system:masters`, and the server must have a name that
 //! no node can obtain, so a worker that takes over the address of a former master cannot speak for it.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,7 +17,6 @@ use transport::tls::{ClientTls, Trust};
 use transport::{Body, Connector, Route};
 
 use crate::files;
-use crate::networking::API_PORT;
 use crate::pki::ca_rotation;
 use crate::pki::cluster_cas::issue_for_master;
 use crate::pki::x509::Subject;
@@ -31,8 +30,6 @@ const USER: &str = "system:xebec:succession";
 const SERVER_NAME: &str = "kubernetes.default.svc";
 /// A host that is powered off holds up a round for this long. It allows three round trips of 250 ms and slow fsyncs.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// A host that returns after a disaster may not have set its clock yet.
-const BACKDATE: time::Duration = time::Duration::days(365);
 
 /// The result of telling a former master.
 pub enum Reply {
@@ -49,34 +46,40 @@ pub struct Client {
     tls: ClientTls,
     /// The API CAs that rotations have replaced, in PEM.
     earlier_cas: String,
+    /// The port of the API servers.
+    port: u16,
 }
 
 impl Client {
     /// Issues credentials from the CA in `pki`. They do not follow a later rotation.
-    pub fn new(pki: &Path, now: OffsetDateTime) -> Result<Client> {
+    pub fn new(pki: &Path, port: u16, now: OffsetDateTime) -> Result<Client> {
         let subject = Subject {
             common_name: USER.to_owned(),
             organization: Some(GROUP.to_owned()),
             ..Subject::default()
         };
-        let pair = issue_for_master(pki, "ca", &subject, now - BACKDATE)?;
+        let pair = issue_for_master(pki, "ca", &subject, now)?;
         let trust = Trust::Ca(files::read_to_string(&pki.join("ca.crt"))?);
         Ok(Client {
             tls: ClientTls { trust, identity: Some((pair.cert, pair.key)) },
             earlier_cas: ca_rotation::chain(pki, "ca")?,
+            port,
         })
     }
 
     /// Fetches the announcement of the master at `address`.
     pub fn ask(&self, address: Ipv4Addr) -> BoxFuture<'_, Result<Announcement>> {
-        Box::pin(async move { decode(send(&self.tls, address, Method::GET, Vec::new()).await?) })
+        Box::pin(async move {
+            decode(send(&self.tls, (address, self.port).into(), Method::GET, Vec::new()).await?)
+        })
     }
 
     /// Sends `own` to the master at `address`.
     pub fn tell<'a>(&'a self, address: Ipv4Addr, own: &'a Announcement) -> BoxFuture<'a, Reply> {
         Box::pin(async move {
-            let post =
-                async |tls: &ClientTls| send(tls, address, Method::POST, serde_json::to_vec(own)?).await;
+            let post = async |tls: &ClientTls| {
+                send(tls, (address, self.port).into(), Method::POST, serde_json::to_vec(own)?).await
+            };
             let error = match post(&self.tls).await.map(decode) {
                 Ok(Ok(response)) => return Reply::Announced(Box::new(response)),
                 Ok(Err(error)) => return Reply::Rejected(error),
@@ -85,7 +88,7 @@ impl Client {
             };
             // A master whose CA was rotated after the backup rejects the handshake, but is cross-signed by this CA.
             let anonymous = ClientTls { identity: None, ..self.tls.clone() };
-            if send(&anonymous, address, Method::GET, Vec::new()).await.is_ok() {
+            if send(&anonymous, (address, self.port).into(), Method::GET, Vec::new()).await.is_ok() {
                 return Reply::Rejected(error.context("it does not trust this cluster's CA"));
             }
             if !self.earlier_cas.is_empty() {
@@ -106,7 +109,7 @@ fn decode((status, body): (StatusCode, Bytes)) -> Result<Announcement> {
 
 async fn send(
     tls: &ClientTls,
-    address: Ipv4Addr,
+    address: SocketAddr,
     method: Method,
     body: Vec<u8>,
 ) -> Result<(StatusCode, Bytes)> {
@@ -115,7 +118,7 @@ async fn send(
     options.http2_only(true);
     let request = Request::builder()
         .method(method)
-        .uri(format!("https://{address}:{API_PORT}{PATH}"))
+        .uri(format!("https://{address}{PATH}"))
         .header("content-type", "application/json")
         .body(Body::full(body))?;
     let http = transport::Client::new(connector, &options);

@@ -12,7 +12,7 @@ use client::kube::Client;
 use client::metrics::{self, Gauge, Metric};
 use client::{HeldLease, Informers, quarantine};
 use cluster::components::{CloudProvider, Component};
-use cluster::networking::{API_PORT, NODE_CIDR_PREFIX};
+use cluster::networking::NODE_CIDR_PREFIX;
 use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
 use cluster::process::current_thread_runtime;
 use component_base::Health;
@@ -147,11 +147,13 @@ async fn serve(settings: Settings, ca: CertKeyPair, socket: UnixStream) -> Resul
     let mut all = controllers::all(&informers, controllers_config);
     let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
     all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
-    all.push(Arc::new(KubernetesServiceController::new(&informers, ready, API_PORT)));
+    all.push(Arc::new(KubernetesServiceController::new(&informers, ready, config.networking.api_port)));
     let components = &config.components;
     let provider = (components.cloud_provider == CloudProvider::Builtin).then(|| {
         let pool = components.has(Component::LoadBalancer).then(|| components.load_balancer_pool.clone());
-        Arc::new(Builtin::new(&informers, pool)) as Arc<dyn Provider>
+        let host_ports = config.networking.host_ports().into_iter().map(|port| port..=port);
+        Arc::new(Builtin::new(&informers, pool, host_ports.chain([components.node_ports()]).collect()))
+            as Arc<dyn Provider>
     });
     all.extend(controllers::cloud::controllers(&informers, provider));
     tasks.spawn(controllers::run(all, fenced(protocol::CONTROLLER_MANAGER), lease));

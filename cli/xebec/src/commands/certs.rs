@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use cluster::bootstrap::host_certificates::{CertificateStatus, HostCertificates};
-use cluster::clients::ca_rotation;
 use cluster::clients::certificates::{Request, call};
+use cluster::clients::{ca_rotation, token_key_rotation};
 use cluster::pki::ca_rotation::Rotation;
-use cluster::pki::x509;
+use cluster::pki::{token_keys, x509};
 use serde_json::json;
 use time::OffsetDateTime;
 
@@ -18,7 +18,7 @@ use crate::flags::cluster::ClusterArgs;
 use crate::output::format::OutputArgs;
 use crate::output::table;
 
-/// Check or replace the certificates and the CAs.
+/// Check or replace the certificates, the CAs and the ServiceAccount signing key.
 #[derive(Subcommand, Debug)]
 pub(crate) enum CertsCommand {
     /// List the certificates; fails if one is invalid or expires within 30 days.
@@ -27,7 +27,7 @@ pub(crate) enum CertsCommand {
     Check(Common),
     /// Replace the certificates and keys of the masters and the admin, or with --ca the CAs.
     ///
-    /// Without --ca, covers this host, or with a kubeconfig all masters. Nothing needs a restart.
+    /// Without --ca or --service-account, covers this host, or with a kubeconfig all masters. Nothing needs a restart.
     Rotate(Rotate),
 }
 
@@ -50,10 +50,14 @@ pub(crate) struct Rotate {
     /// Private key of --cert.
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Stop trusting the old CAs, once every node has renewed its certificates.
+    /// Replace the key that signs ServiceAccount tokens on all masters, which must be running. Tokens of the old key
+    /// stay valid until --service-account --finish.
+    #[arg(long, conflicts_with = "ca")]
+    service_account: bool,
+    /// Stop trusting the old CAs, once every node has renewed its certificates; or the old signing key.
     #[arg(long)]
     finish: bool,
-    /// With --finish, do not wait for nodes. Those that have not renewed must join again.
+    /// With --finish, do not wait for nodes or pods. Nodes that have not renewed must join again.
     #[arg(long, requires = "finish")]
     force: bool,
     #[command(flatten)]
@@ -64,6 +68,7 @@ pub(crate) struct Rotate {
 pub(crate) async fn run(command: &CertsCommand) -> Result<ExitCode> {
     let rotate = match command {
         CertsCommand::Check(common) => return list(common, false).await,
+        CertsCommand::Rotate(rotate) if rotate.service_account => return rotate_token_key(rotate).await,
         CertsCommand::Rotate(rotate) if !rotate.ca && !rotate.finish => {
             return list(&rotate.common, true).await;
         }
@@ -85,11 +90,28 @@ pub(crate) async fn run(command: &CertsCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+async fn rotate_token_key(rotate: &Rotate) -> Result<ExitCode> {
+    let masters = rotate.common.cluster.masters().await?;
+    let (id, phase, text) = if rotate.finish {
+        let text =
+            "Tokens of the old key are no longer valid. Take a backup: earlier ones contain the old key.";
+        (token_key_rotation::finish(&masters, rotate.force).await?, "finished", text)
+    } else {
+        let text = "The new key signs, and tokens of the old one are still valid. Pods get new tokens by themselves.\n\
+                    Replace the tokens that are used outside the cluster. Then run:\n\n  \
+                    xebec certs rotate --service-account --finish\n";
+        (token_key_rotation::start(&masters).await?, "switched", text)
+    };
+    rotate.common.output.print(&json!({"keyId": id, "phase": phase}), text)?;
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Prints the state of the certificates, after replacing them if `reissue` is set.
 async fn list(common: &Common, reissue: bool) -> Result<ExitCode> {
     // The name of the master is empty for this host's files.
     let mut found: Vec<(String, CertificateStatus)> = Vec::new();
     let mut is_rotating = false;
+    let mut has_old_token_keys = false;
     let masters = common.cluster.masters().await?;
     if let Some(dir) = common.cluster.local_dir() {
         let (host, now) = (HostCertificates::load(&dir)?, OffsetDateTime::now_utc());
@@ -98,6 +120,7 @@ async fn list(common: &Common, reissue: bool) -> Result<ExitCode> {
         }
         found.extend(host.check(now).into_iter().map(|status| (String::new(), status)));
         is_rotating = Rotation::read(&host.pki)?.is_some();
+        has_old_token_keys = token_keys::describe(&host.pki).is_ok_and(|(ids, _)| ids.len() > 1);
     } else {
         let (admin, request) = (masters.admin()?, if reissue { Request::Reissue } else { Request::Status });
         for (name, url) in &masters.urls {
@@ -106,6 +129,7 @@ async fn list(common: &Common, reissue: bool) -> Result<ExitCode> {
                 report.with_context(|| format!("{name} failed; run this command on its host instead"))?;
             found.extend(report.certificates.into_iter().map(|status| (name.clone(), status)));
             is_rotating |= report.rotation.is_some();
+            has_old_token_keys |= report.token_keys.len() > 1;
         }
     }
     let mut rows = vec![["CERTIFICATE", "EXPIRES", "DAYS", "STATUS"].map(str::to_owned)];
@@ -126,9 +150,12 @@ async fn list(common: &Common, reissue: bool) -> Result<ExitCode> {
     if is_rotating {
         lines.push("a CA rotation is in progress; end it with `xebec certs rotate --finish`".to_owned());
     }
+    if has_old_token_keys {
+        lines.push("an old ServiceAccount key is trusted; drop it with `xebec certs rotate --service-account --finish`".to_owned());
+    }
     common
         .output
-        .print(&json!({"certificates": items, "caRotationInProgress": is_rotating}), &lines.join("\n"))?;
+        .print(&json!({"certificates": items, "caRotationInProgress": is_rotating, "serviceAccountRotationInProgress": has_old_token_keys}), &lines.join("\n"))?;
     Ok(if found.iter().any(|(_, status)| status.problem.is_some()) {
         ExitCode::FAILURE
     } else {

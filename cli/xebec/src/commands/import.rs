@@ -78,7 +78,7 @@ pub(crate) async fn run(import: &Import) -> Result<()> {
     value["networking"] = json!(networking);
     value["startRevision"] = json!(start.0);
     value["recoveryKey"] = json!(recovery_key.as_ref().map(RecoveryKey::to_value));
-    let Networking { service_cidr, pod_cidr, cluster_domain } = networking;
+    let Networking { service_cidr, pod_cidr, cluster_domain, .. } = networking;
     let text = format!(
         "{}\nService CIDR {service_cidr}, pod CIDR {pod_cidr}, cluster domain {cluster_domain}\n{summary}{}",
         migration_report::render("imported", &converted),

@@ -1,10 +1,12 @@
 //! The format of log lines.
 
 use std::fmt;
+use std::io::{self, Write};
 
+use tracing::{Level, Metadata};
 use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 
 /// The default format with control characters escaped, because log lines quote objects and responses.
 pub(crate) struct EscapedFields;
@@ -14,5 +16,60 @@ impl<'a> FormatFields<'a> for EscapedFields {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&ctl::terminal::escape(&text))
+    }
+}
+
+/// Standard error. In the journal, each line starts with its priority, which journald removes; see sd-daemon(3).
+pub(crate) struct Stderr {
+    is_journal: bool,
+}
+
+impl Stderr {
+    pub(crate) fn detect() -> Stderr {
+        Stderr { is_journal: cluster::systemd::is_stderr_journal() }
+    }
+
+    /// Returns what precedes each line of a message.
+    fn prefix(&self, level: Level) -> &'static str {
+        match level {
+            _ if !self.is_journal => "",
+            Level::ERROR => "<3>",
+            Level::WARN => "<4>",
+            Level::INFO => "<6>",
+            _ => "<7>",
+        }
+    }
+
+    /// Returns the text of an error that does not go through the log.
+    pub(crate) fn error_lines(&self, text: &str) -> String {
+        text.split_inclusive('\n').flat_map(|line| [self.prefix(Level::ERROR), line]).collect()
+    }
+}
+
+impl MakeWriter<'_> for Stderr {
+    type Writer = Prefixed;
+
+    fn make_writer(&self) -> Prefixed {
+        Prefixed(self.prefix(Level::INFO))
+    }
+
+    fn make_writer_for(&self, metadata: &Metadata<'_>) -> Prefixed {
+        Prefixed(self.prefix(*metadata.level()))
+    }
+}
+
+/// A writer to standard error that is given one whole message at a time.
+pub(crate) struct Prefixed(&'static str);
+
+impl Write for Prefixed {
+    fn write(&mut self, message: &[u8]) -> io::Result<usize> {
+        let lines = message.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [self.0.as_bytes(), line]);
+        // One write keeps the lines of the master and its child processes apart.
+        io::stderr().write_all(&lines.collect::<Vec<_>>().concat())?;
+        Ok(message.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
     }
 }

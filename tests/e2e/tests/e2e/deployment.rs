@@ -1,6 +1,8 @@
 //! Follows `docs/guide/multi-host.md`, with a network namespace and a hostname for each host.
 
 mod ca_rotation;
+mod healing;
+mod settings;
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -29,6 +31,21 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "deployment::local_cluster_has_a_virtual_ip", run: local_cluster_has_a_virtual_ip },
 ];
 
+/// These share nothing with the others, and run beside them.
+pub(crate) const HEALING_SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "deployment::wrong_clocks_and_a_new_address",
+        run: healing::wrong_clocks_and_a_new_address,
+    },
+    Scenario { name: "deployment::full_disk_at_start", run: healing::full_disk_at_start },
+    Scenario {
+        name: "deployment::settings_and_token_key_rotation",
+        run: settings::settings_and_token_key_rotation,
+    },
+];
+
+/// The settings of a node on which the host's disk usage has no effect.
+const NODE_CONFIG: &str = "eviction-hard: memory.available<100Mi\nimage-gc-high-threshold: 100\n";
 const BRIDGE: &str = "xdep";
 /// Reserved for documentation by RFC 5737.
 const NETWORK: &str = "198.51.100";
@@ -186,13 +203,11 @@ fn three_hosts_three_commands() -> Result<()> {
     let laptop = tempfile::Builder::new().prefix("xebec-deployment-").tempdir()?;
     let registry = format!("{NETWORK}.254:5000");
     let images = Registry::start(laptop.path().join("registry"), &registry)?;
-    // The host's disk usage must not affect the test.
-    let config = format!(
-        "plain-http-registry: {registry}\neviction-hard: memory.available<100Mi\nimage-gc-high-threshold: 100\n"
-    );
+    let config = format!("plain-http-registry: {registry}\n{NODE_CONFIG}");
     let names = ["a", "b", "c", "d"].into_iter().zip(1..);
-    let mut hosts =
-        names.map(|(name, number)| Machine::new(name, number, &config)).collect::<Result<Vec<_>>>()?;
+    let mut hosts = names
+        .map(|(name, number)| Machine::new(name, number, if name == "d" { "" } else { &config }))
+        .collect::<Result<Vec<_>>>()?;
 
     let first = format!("xebec master --new-cluster --vip {VIP} --node --node-taint none");
     hosts[0].start(&first)?;
@@ -306,7 +321,8 @@ fn mistakes_do_not_use_up_the_token(master: &Machine, host: &Machine, join: &str
         (format!("{join} --name a"), "already exists"),
         (format!("{join} --pod-cidr 10.7.0.0/16"), "cannot be changed"),
         (format!("{join} --vip {NETWORK}.101"), "contradicts"),
-        (format!("xebec master --new-cluster --pod-cidr {NETWORK}.0/24"), "overlaps"),
+        (format!("xebec master --new-cluster --node --pod-cidr {NETWORK}.0/24"), "overlaps"),
+        ("xebec master --new-cluster".to_owned(), "has no effect on a master that is not a node"),
     ] {
         host.rejects(&line, advice)?;
     }

@@ -53,6 +53,7 @@ fn main() -> ExitCode {
     let groups = [
         Group::new(drills::SCENARIOS),
         Group::new(deployment::SCENARIOS),
+        Group::new(deployment::HEALING_SCENARIOS),
         Group::new(kubelet::SCENARIOS),
         Group::new(controllers::SCENARIOS),
         Group::new(workloads::SCENARIOS),

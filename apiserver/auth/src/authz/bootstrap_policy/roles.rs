@@ -239,6 +239,7 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
     ("xebec:history-viewer", &["history | * | *"]),
     ("xebec:join", &["post | /xebec/v1/join"]),
     ("xebec:leader-viewer", &["get | /xebec/v1/leader"]),
+    ("xebec:node-renewal", &["post | /xebec/v1/node-renewal"]),
     // `podpeers` has the labels and addresses of all pods, which a node may not list.
     (
         "xebec:network-policy",
@@ -320,6 +321,7 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
     // Service proxy uses the node's identity.
     ("xebec:change-feed", "xebec:change-feed", &["group:system:authenticated"]),
     ("xebec:join", "xebec:join", &["group:system:bootstrappers"]),
+    ("xebec:node-renewal", "xebec:node-renewal", &["group:xebec:renewing-nodes"]),
     // Upstream's kubelet joins by TLS bootstrapping, like `kubeadm:kubelet-bootstrap`.
     ("xebec:kubelet-bootstrap", "system:node-bootstrapper", &["group:system:bootstrappers"]),
     // It also authorizes the masters' requests with a SubjectAccessReview.

@@ -11,7 +11,7 @@ use e2e::host::Bridge;
 use e2e::{Kubectl, eventually, note};
 use serde_json::Value;
 
-use super::{BRIDGE, Machine, NETWORK, READY};
+use super::{BRIDGE, Machine, NETWORK, NODE_CONFIG, READY};
 
 /// Returns a command line that runs `line` with the hosts' names in `/etc/hosts`.
 fn with_names(host: &Machine, line: &str) -> Result<String> {
@@ -55,10 +55,9 @@ fn while_writing(apis: &[Api; 2], prefix: &str, work: impl FnOnce() -> Result<Va
 pub(super) fn dns_names_and_ca_rotation() -> Result<()> {
     let _bridge = Bridge::new(BRIDGE, NETWORK)?;
     // Two masters have a quorum only while they trust each other. A busy host must not cause an election.
-    let config =
-        "election-timeout: 1500\neviction-hard: memory.available<100Mi\nimage-gc-high-threshold: 100\n";
-    let (mut a, mut b, mut c) =
-        (Machine::new("a", 1, config)?, Machine::new("b", 2, config)?, Machine::new("c", 3, config)?);
+    let config = "election-timeout: 1500\n";
+    let mut a = Machine::new("a", 1, &format!("{config}{NODE_CONFIG}"))?;
+    let (mut b, mut c) = (Machine::new("b", 2, config)?, Machine::new("c", 3, NODE_CONFIG)?);
     let create =
         with_names(&a, "xebec master --new-cluster --address a.example --node --node-label disk=ssd")?;
     a.start(&create)?;
