@@ -1,6 +1,6 @@
 //! Proxy configuration, validated by the CLI. The upstream counterpart is `KubeProxyConfiguration`.
 
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 
 use network::Subnet;
@@ -23,6 +23,8 @@ pub struct ProxyConfig {
     /// The link-local address, such as 169.254.20.10, that the proxy assigns to the loopback interface and
     /// serves DNS on.
     pub dns_listen: Ipv4Addr,
+    /// The names that cluster DNS treats specially.
+    pub dns_overrides: DnsOverrides,
     /// Upstream resolvers for names outside the cluster domain. If empty, those in `resolv_conf` are used.
     pub upstream_dns: Vec<SocketAddr>,
     /// The file with the upstream resolvers, which is read again as it changes. `None` uses the node's.
@@ -31,6 +33,15 @@ pub struct ProxyConfig {
     pub api_servers: Vec<SocketAddrV4>,
     /// The duties that other programs perform instead.
     pub replaced: Replaced,
+}
+
+/// Exceptions to the forwarding of names outside the cluster. A name may be listed several times.
+#[derive(Clone, Debug, Default)]
+pub struct DnsOverrides {
+    /// Names with their addresses.
+    pub hosts: Vec<(String, IpAddr)>,
+    /// Domains with their name servers, in order of preference.
+    pub stub_domains: Vec<(String, SocketAddr)>,
 }
 
 /// The duties of the proxy that another program can take over. By default none is.

@@ -33,6 +33,6 @@ pub mod ruleset;
 mod service_rules;
 mod sync;
 
-pub use config::{ProxyConfig, Replaced};
+pub use config::{DnsOverrides, ProxyConfig, Replaced};
 pub use error::ProxyError;
 pub use sync::{run, teardown};

@@ -94,9 +94,7 @@ impl WorkerArgs {
             (Some(token), _) => token.clone(),
             (None, Some(file)) => files::read_to_string(file)?,
             (None, None) => {
-                bail!(
-                    "--token is required: this worker has not joined a cluster yet, or its certificate has expired"
-                )
+                bail!("--token is required to join a cluster")
             }
         };
         Ok(token.trim().parse()?)
@@ -175,6 +173,8 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         false => Links::open(None)?.link_of(ip).await.ok().map(|(_, subnet)| subnet),
     };
     kubelet_config.shutdown = shutdown.clone();
+    let token_key = watch::Sender::new(None);
+    kubelet_config.token_key = token_key.subscribe();
     let proxy_config = proxy_config(args, &name, ip, &response)?;
     kubelet_config.checks = Some(kubelet::config::ChecksConfig {
         netns: args.netns.clone(),
@@ -203,6 +203,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     let rotator = CertificateRotator {
         dir: &args.dir,
         name: &name,
+        servers: &args.server,
         client: connection.client(),
         ca: ca.subscribe(),
         is_colocated: args.colocated,
@@ -222,9 +223,10 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         exited = components.join_next() => exited,
         replaced = node_ip::replaced(ip, &args.server), if args.node_ip.is_none() => Some(Ok(replaced)),
         () = remember_leaders(&args.dir, &connection, informers.health()) => None,
+        never = rotator.stay_admitted() => match never {},
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),
-        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca, informers.health()) => None,
+        () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca, &token_key, informers.health()) => None,
     };
     stop.cancel();
     let mut outcome = first.transpose()?.unwrap_or(Ok(()));
@@ -303,6 +305,8 @@ fn kubelet_config(
     config.pod_logs_dir = logs;
     config.container_logs_dir = Some("/var/log/containers".into());
     (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());
+    config.external_ip = args.node.node_external_ip;
+    config.pods_max = args.node.max_pods.unwrap_or(config.pods_max);
     if !components.has(Component::Cni) {
         config.pod_network = PodNetwork::External;
     }
@@ -337,6 +341,11 @@ fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResp
     let address =
         |url: &http::Uri| Some(SocketAddrV4::new(url.host()?.parse().ok()?, url.port_u16().unwrap_or(443)));
     let components = args.switches.apply(response.components.clone());
+    ensure!(
+        components.has(Component::Dns)
+            || (args.node.dns_host.is_empty() && args.node.dns_stub_domain.is_empty()),
+        "--dns-host and --dns-stub-domain have no effect with --disable dns; configure the replacement instead"
+    );
     Ok(ProxyConfig {
         replaced: Replaced {
             services: !components.has(Component::Proxy),
@@ -353,6 +362,10 @@ fn proxy_config(args: &WorkerArgs, name: &str, ip: Ipv4Addr, response: &JoinResp
         upstream_dns: Vec::new(),
         resolv_conf: args.resolv_conf.clone(),
         api_servers: servers(&args.server, response)?.iter().filter_map(address).collect(),
+        dns_overrides: proxy::DnsOverrides {
+            hosts: args.node.dns_host.clone(),
+            stub_domains: args.node.dns_stub_domain.clone(),
+        },
     })
 }
 
