@@ -16,6 +16,7 @@ pub(crate) mod teardown;
 use std::path::Path;
 
 use component_base::Tasks;
+use component_base::process::Child;
 
 use crate::config::{CgroupDriver, Containerd, KubeletConfig};
 use crate::containerd::process::{Process, check_version};
@@ -31,18 +32,30 @@ pub(crate) async fn start(config: &KubeletConfig, tasks: &Tasks) -> Result<Cri, 
             let is_changed = settings::write(config, managed)?;
             let process = Process::new(config, managed);
             if is_changed {
-                process.stop_adopted().await;
+                process.stop_adopted("its configuration has changed").await;
             }
-            let child = process.adopt_or_start().await?;
-            let cri = process.wait_until_ready(&child).await?;
-            process.recover(&cri).await;
-            import::pause_image(&cri).await.map_err(|error| {
-                KubeletError::Containerd(format!("failed to import the pause image: {error}"))
-            })?;
+            let is_adopted = process.is_running();
+            let mut started = start_managed(&process).await;
+            // The previous kubelet may have been killed after it had told containerd to stop.
+            if let (Err(error), true) = (&started, is_adopted) {
+                process.stop_adopted(&error.to_string()).await;
+                started = start_managed(&process).await;
+            }
+            let (child, cri) = started?;
             process.supervise(child, cri.clone(), tasks);
             Ok(cri)
         }
     }
+}
+
+async fn start_managed(process: &Process) -> Result<(Child, Cri), KubeletError> {
+    let child = process.adopt_or_start().await?;
+    let cri = process.wait_until_ready(&child).await?;
+    process.recover(&cri).await;
+    import::pause_image(&cri)
+        .await
+        .map_err(|error| KubeletError::Containerd(format!("failed to import the pause image: {error}")))?;
+    Ok((child, cri))
 }
 
 /// Returns the cgroup driver of an existing runtime.

@@ -21,27 +21,40 @@ use containerd_client::services::v1::{
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use sha2::{Digest, Sha256};
 use tokio::net::UnixStream;
 
 use crate::cri::{Cri, CriError, NAMESPACE, namespaced};
 
 /// Directory of shim sockets, shared by all containerd instances on the host.
 const SHIM_SOCKETS: &str = "/run/containerd/s";
-/// Minimum age of a socket before a refused connection proves that its listener is gone.
-const SOCKET_AGE_MIN: Duration = Duration::from_secs(1);
+/// The time for which a socket must refuse connections. A new one does so too, between bind and listen.
+const REFUSED_MIN: Duration = Duration::from_secs(1);
 const SOCKET_WAIT: Duration = Duration::from_secs(1);
 /// Size limit for a response that lists all containers of a node with their OCI specs.
 const LIST_BYTES_MAX: usize = 64 << 20;
 
 /// A containerd shim process.
 pub(super) struct Shim {
-    pub(super) pid: Pid,
+    pid: Pid,
     /// Container ID.
     id: String,
+    /// The socket on which it listens, named as by containerd's `shim.SocketAddress`.
+    socket: PathBuf,
+}
+
+impl Shim {
+    /// Kills the shim and removes its socket, which accepts connections until the process is gone.
+    pub(super) fn kill(&self) {
+        // Both fail only if the shim has just exited by itself.
+        let _ = kill(self.pid, Signal::SIGKILL);
+        let _ = fs::remove_file(&self.socket);
+    }
 }
 
 /// Lists the shims of the containerd that listens on `socket`.
 pub(super) fn shims(socket: &Path) -> Vec<Shim> {
+    let namespace = socket.join(NAMESPACE);
     let socket = socket.as_os_str().as_encoded_bytes();
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -53,7 +66,8 @@ pub(super) fn shims(socket: &Path) -> Vec<Shim> {
         }
         let id = args.iter().skip_while(|arg| **arg != b"-id").nth(1);
         let id = String::from_utf8_lossy(id.copied().unwrap_or_default()).into_owned();
-        found.push(Shim { pid: Pid::from_raw(pid), id });
+        let name = hex::encode(Sha256::digest(namespace.join(&id).as_os_str().as_encoded_bytes()));
+        found.push(Shim { pid: Pid::from_raw(pid), id, socket: Path::new(SHIM_SOCKETS).join(name) });
     }
     found
 }
@@ -85,7 +99,7 @@ pub(super) async fn kill_orphaned_shims(
         let earlier = start_time(shim.pid).is_some_and(|start_time| start_time < present);
         if !bundles.join(&shim.id).exists() || (earlier && !known.contains(&shim.id)) {
             tracing::info!(pid = %shim.pid, id = shim.id, "killing orphaned shim");
-            let _ = kill(shim.pid, Signal::SIGKILL);
+            shim.kill();
         }
     }
     Ok(())
@@ -224,17 +238,25 @@ fn is_before(created: Option<prost_types::Timestamp>, pid_file: &Path) -> bool {
 
 /// Removes the sockets of dead shims. containerd leaks one if it is killed while starting or stopping a shim.
 pub(super) async fn remove_dead_sockets() {
+    let mut refusing = Vec::new();
     for entry in fs::read_dir(SHIM_SOCKETS).into_iter().flatten().flatten() {
-        // A new socket also refuses connections between bind and listen.
-        let age = entry.metadata().and_then(|meta| meta.modified()).ok().and_then(|at| at.elapsed().ok());
-        if age.is_none_or(|age| age < SOCKET_AGE_MIN) {
-            continue;
-        }
-        let result = tokio::time::timeout(SOCKET_WAIT, UnixStream::connect(entry.path())).await;
-        if matches!(result, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused) {
-            let _ = fs::remove_file(entry.path());
+        if is_refusing(&entry.path()).await {
+            refusing.push(entry.path());
         }
     }
+    if !refusing.is_empty() {
+        tokio::time::sleep(REFUSED_MIN).await;
+    }
+    for socket in refusing {
+        if is_refusing(&socket).await {
+            let _ = fs::remove_file(socket);
+        }
+    }
+}
+
+async fn is_refusing(socket: &Path) -> bool {
+    let result = tokio::time::timeout(SOCKET_WAIT, UnixStream::connect(socket)).await;
+    matches!(result, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Deletes the leases of a previous containerd, which would otherwise pin the partial results of interrupted

@@ -99,12 +99,16 @@ impl Process {
         })
     }
 
+    pub(super) fn is_running(&self) -> bool {
+        self.find_running().is_some()
+    }
+
     /// Stops the process that a killed kubelet has left, if there is one.
-    pub(super) async fn stop_adopted(&self) {
-        if self.find_running().is_some()
+    pub(super) async fn stop_adopted(&self, reason: &str) {
+        if self.is_running()
             && let Ok(mut child) = self.start().await
         {
-            tracing::info!("restarting containerd, because its configuration has changed");
+            tracing::info!(reason, "restarting containerd");
             child.terminate(STOP_TIMEOUT).await;
         }
     }

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::{fs, io};
 
 use futures::StreamExt;
-use nix::sys::signal::{Signal, kill};
 
 use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork};
@@ -88,7 +87,7 @@ async fn remove_sandboxes(cri: &Cri) -> Result<(), CriError> {
 /// through their cgroups.
 fn kill_shims(socket: &Path) {
     for shim in orphans::shims(socket) {
-        let _ = kill(shim.pid, Signal::SIGKILL);
+        shim.kill();
     }
 }
 
@@ -99,7 +98,7 @@ pub(crate) async fn simulate_power_failure(config: &KubeletConfig) -> Result<(),
     if let Containerd::Managed(managed) = &config.containerd {
         let pid = fs::read_to_string(managed.state_dir.join("containerd.pid")).unwrap_or_default();
         if let Ok(pid) = pid.trim().parse() {
-            let _ = kill(nix::unistd::Pid::from_raw(pid), Signal::SIGKILL);
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
         }
         kill_pods(config).await;
         unmount(&[&config.root_dir, &managed.state_dir]);
