@@ -72,7 +72,10 @@ impl Subscription {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
         let port = bind_any(&socket, groups)?;
-        Ok(Subscription { socket: AsyncFd::new(socket)?, port, groups })
+        // SAFETY: an `OwnedFd` keeps one descriptor open until it is dropped, and nothing replaces it.
+        #[allow(unsafe_code, reason = "tokio cannot check that the descriptor outlives its registration")]
+        let socket = unsafe { AsyncFd::register(socket) }?;
+        Ok(Subscription { socket, port, groups })
     }
 
     /// Leaves the groups until [`Subscription::resume`].

@@ -11,6 +11,7 @@ mod tests;
 mod zone;
 
 pub(crate) use address::remove_from_loopback;
+pub use forward::nameservers;
 pub(crate) use forward::{Forwarder, upstreams};
 pub(crate) use overrides::Overrides;
 pub(crate) use records::service_records;

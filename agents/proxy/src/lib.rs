@@ -34,5 +34,6 @@ mod service_rules;
 mod sync;
 
 pub use config::{DnsOverrides, ProxyConfig, Replaced};
+pub use dns::nameservers;
 pub use error::ProxyError;
 pub use sync::{run, teardown};

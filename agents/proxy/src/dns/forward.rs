@@ -111,7 +111,7 @@ pub(crate) fn upstreams(configured: &[SocketAddr], file: Option<&Path>, own: &[I
 }
 
 /// Returns the nameservers in the contents of a `resolv.conf`.
-fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
+pub fn nameservers(resolv_conf: &str) -> Vec<SocketAddr> {
     let lines = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
     lines.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).map(|ip| SocketAddr::new(ip, 53)).collect()
 }

@@ -24,7 +24,7 @@ pub struct NodeArgs {
     /// Address at which this node is reached from outside, as through NAT. It is published as the Node's ExternalIP.
     #[arg(long, value_name = "ADDRESS")]
     pub node_external_ip: Option<Ipv4Addr>,
-    /// Number of pods that this node takes. The built-in pod network has 253 addresses for them [default: 110].
+    /// Number of pods that this node takes. The built-in pod network has 250 addresses for them [default: 110].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub max_pods: Option<u32>,
     /// Domain for which this node's cluster DNS asks another name server, such as corp.example=10.0.0.53. Can be repeated.
