@@ -5,11 +5,18 @@
 use client::discovery::{ApiResource, discover};
 use client::json::items;
 use client::kube::Client;
+use futures::{StreamExt, TryStreamExt, stream};
 use http::Method;
 use serde_json::{Value, json};
 
 use crate::framework::action::{ActionError, ContentReport, Target};
 use crate::framework::request::{JSON, RequestError, get, send};
+
+/// The number of objects listed per attempt. Any others are handled by the next attempt.
+const PAGE_SIZE: usize = 500;
+/// An attempt lists some 35 resources, or hundreds with CRDs. One after another on a busy master, that takes longer than
+/// a test suite takes to delete the next namespaces, and the queue grows without bound.
+const CONCURRENT_RESOURCES: usize = 8;
 
 /// Deletes all objects in `namespace`. Other kinds are deleted only once no pods remain, because pods depend on
 /// them.
@@ -17,7 +24,6 @@ use crate::framework::request::{JSON, RequestError, get, send};
 /// Fails only if the leader lease is lost. Other failures are recorded in the report and do not stop the
 /// deletion of other resources.
 pub(super) async fn delete_all(client: &Client, namespace: &str) -> Result<ContentReport, ActionError> {
-    let mut report = ContentReport::default();
     let pods = ApiResource {
         group: String::new(),
         version: "v1".to_owned(),
@@ -26,15 +32,24 @@ pub(super) async fn delete_all(client: &Client, namespace: &str) -> Result<Conte
         is_namespaced: true,
         verbs: vec!["deletecollection".to_owned()],
     };
-    delete_resource(client, namespace, &pods, &mut report).await?;
+    let mut report = delete_resource(client, namespace, &pods).await?;
     if !report.is_empty() {
         return Ok(report);
     }
     let discovery = discover(client).await;
     report.discovery_failures.extend(discovery.failures.into_iter().map(|failure| failure.name));
-    for resource in discovery.resources.iter().filter(|resource| is_deletable(resource)) {
-        if resource.group_resource() != pods.group_resource() {
-            delete_resource(client, namespace, resource, &mut report).await?;
+    let mut deletions = Vec::new();
+    for resource in &discovery.resources {
+        if is_deletable(resource) && resource.group_resource() != pods.group_resource() {
+            deletions.push(delete_resource(client, namespace, resource));
+        }
+    }
+    let mut parts = stream::iter(deletions).buffered(CONCURRENT_RESOURCES);
+    while let Some(part) = parts.try_next().await? {
+        report.deletion_failures.extend(part.deletion_failures);
+        report.remaining.extend(part.remaining);
+        for (finalizer, count) in part.finalizers {
+            *report.finalizers.entry(finalizer).or_default() += count;
         }
     }
     Ok(report)
@@ -44,15 +59,12 @@ fn is_deletable(resource: &ApiResource) -> bool {
     resource.is_namespaced && resource.supports(&["list", "delete"])
 }
 
-/// The number of objects listed per attempt. Any others are handled by the next attempt.
-const PAGE_SIZE: usize = 500;
-
 async fn delete_resource(
     client: &Client,
     namespace: &str,
     resource: &ApiResource,
-    report: &mut ContentReport,
-) -> Result<(), ActionError> {
+) -> Result<ContentReport, ActionError> {
+    let mut report = ContentReport::default();
     let target = |name: &str| Target::new(resource.api_version(), resource.plural.clone(), namespace, name);
     let collection = target("").path();
     let first_page = format!("{collection}?limit={PAGE_SIZE}");
@@ -60,11 +72,11 @@ async fn delete_resource(
     let name = format!("{}.{}", resource.plural, resource.group);
     let Ok(before) = list().await else {
         report.deletion_failures.push(name);
-        return Ok(());
+        return Ok(report);
     };
     let before = items(&before["items"]);
     if before.is_empty() {
-        return Ok(());
+        return Ok(report);
     }
     let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background"});
     let paths = if resource.supports(&["deletecollection"]) {
@@ -86,7 +98,7 @@ async fn delete_resource(
     }
     let Ok(after) = list().await else {
         report.deletion_failures.push(name);
-        return Ok(());
+        return Ok(report);
     };
     if failed {
         report.deletion_failures.push(name.clone());
@@ -101,7 +113,7 @@ async fn delete_resource(
             *report.finalizers.entry(finalizer.to_owned()).or_default() += 1;
         }
     }
-    Ok(())
+    Ok(report)
 }
 
 #[cfg(test)]
