@@ -6,6 +6,8 @@ UP_FLAGS ?=
 # The Cargo profile of the binary. `quick` builds sooner than `release`; see Cargo.toml.
 PROFILE ?= quick
 XEBEC = $(CARGO_TARGET_DIR)/$(PROFILE)/xebec
+# The architectures of `make package`.
+ARCHITECTURES ?= amd64 arm64
 KUBECTL := $(CARGO_TARGET_DIR)/kubectl
 
 # Parts of the names of the scenarios that `make scenarios` runs; empty means all.
@@ -52,10 +54,13 @@ build:
 release package bench-etcd bench-outages bench-scale bench-upstream: PROFILE = release
 release: build
 
-# Builds a .deb, an .rpm, a tarball, an OCI image and their checksums in target/package/.
-package: build
+# Builds a .deb, an .rpm, a tarball, an OCI image and their checksums in target/package/, for each architecture.
+package:
 	@.ci/packages package
-	cli/xebec/packaging/build $(XEBEC) $(CARGO_TARGET_DIR)/package
+	for architecture in $(ARCHITECTURES); do \
+	  xebec=$$(cli/xebec/packaging/cross $$architecture $(PROFILE)) && \
+	  cli/xebec/packaging/build "$$xebec" $(CARGO_TARGET_DIR)/package || exit; \
+	done
 
 lint:
 	@.ci/packages build

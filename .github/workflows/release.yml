@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: make package
+      - run: make package ARCHITECTURES=${{ matrix.architecture }}
       - name: Check that the tag names this version
         if: github.ref_type == 'tag'
         run: test "$(target/release/xebec --version)" = "xebec ${GITHUB_REF_NAME#v}"
