@@ -39,7 +39,10 @@ pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
             continue;
         }
         let own = Match::Source(single(context.config.node_ip));
-        let from = if host.is_loopback() { vec![own] } else { Vec::new() };
+        let mut matches = vec![Match::Protocol(protocol)];
+        if host.is_loopback() {
+            matches.push(own);
+        }
         let name: ChainName = format!("host-port/{host}/{protocol}/{host_port}").into();
         fragment.chain(
             &name,
@@ -48,7 +51,7 @@ pub(crate) fn plan_pod(pod: &Pod, context: &NodeContext) -> Fragment {
                     matches: vec![Match::Source(single(address))],
                     action: Action::Jump(MARK_CHAIN.into()),
                 },
-                Rule { matches: from, action: Action::Dnat(address, container_port) },
+                Rule { matches, action: Action::Dnat(address, container_port) },
             ],
         );
         fragment.elements.push((Element::Service(frontend), Verdict::Goto(name)));

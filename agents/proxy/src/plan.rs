@@ -146,11 +146,16 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
         return fragment;
     }
     let dns: ChainName = "dns".into();
-    fragment.chain(&dns, vec![Rule { matches: Vec::new(), action: Action::Dnat(config.dns_listen, 53) }]);
+    let mut rules = Vec::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
+        rules.push(Rule {
+            matches: vec![Match::Protocol(protocol)],
+            action: Action::Dnat(config.dns_listen, 53),
+        });
         let frontend = Frontend { address: config.cluster_dns, protocol, port: 53 };
         fragment.elements.push((Element::Service(frontend), Verdict::Goto(dns.clone())));
     }
+    fragment.chain(&dns, rules);
     fragment.elements.push((Element::ClusterIp(config.cluster_dns), Verdict::Goto(REJECT_CHAIN.into())));
     fragment
 }

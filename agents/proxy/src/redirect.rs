@@ -8,11 +8,12 @@ use network::Subnet;
 
 use crate::error::ProxyError;
 use crate::nft::Table;
-use crate::ruleset::{Action, Chain, ChainName, Hook, Match, Rule, Ruleset};
+use crate::ruleset::{Action, Chain, ChainName, Hook, Match, Protocol, Rule, Ruleset};
 
-/// Sends new connections to `from` to `to` instead. Established connections keep their destination.
+/// Sends new TCP connections to `from` to `to` instead. Established connections keep their destination.
 pub fn install(table: &str, from: Subnet, to: SocketAddrV4) -> Result<(), ProxyError> {
-    let rule = Rule { matches: vec![Match::Destination(from)], action: Action::Dnat(*to.ip(), to.port()) };
+    let matches = vec![Match::Destination(from), Match::Protocol(Protocol::Tcp)];
+    let rule = Rule { matches, action: Action::Dnat(*to.ip(), to.port()) };
     let rules = Arc::new(vec![rule]);
     let mut ruleset = Ruleset::default();
     for (name, hook) in [("prerouting", Hook::NatPrerouting), ("output", Hook::NatOutput)] {

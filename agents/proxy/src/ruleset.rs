@@ -67,7 +67,7 @@ pub type ChainName = Arc<str>;
 /// The chain that marks a connection for masquerading.
 pub(crate) const MARK_CHAIN: &str = "mark-for-masquerade";
 /// The chain that rejects a connection.
-pub(crate) const REJECT_CHAIN: &str = "reject";
+pub(crate) const REJECT_CHAIN: &str = "rejected";
 
 /// The contents of one table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -170,6 +170,8 @@ pub enum Match {
     InRange(Side, RangeInclusive<Ipv4Addr>),
     /// An address is in a peer set.
     InPeerSet(Side, ChainName),
+    /// The packet has this protocol. `nft` cannot load a listing with an [`Action::Dnat`] that lacks this match.
+    Protocol(Protocol),
     /// The packet has this protocol, and its destination port is in a range.
     Ports(Protocol, RangeInclusive<u16>),
     /// The destination address, protocol and port are in a peer set.

@@ -327,7 +327,10 @@ impl ServicePortPlan<'_> {
             rules.push(Rule { matches: Vec::new(), action: Action::UpdateAffinitySet(set.clone()) });
             fragment.affinity_sets.push((set, seconds));
         }
-        rules.push(Rule { matches: Vec::new(), action: Action::Dnat(endpoint.address, endpoint.port) });
+        rules.push(Rule {
+            matches: vec![Match::Protocol(self.protocol)],
+            action: Action::Dnat(endpoint.address, endpoint.port),
+        });
         fragment.chain(&self.endpoint_chain(endpoint), rules);
     }
 }

@@ -8,7 +8,7 @@ use nftnl::Rule as Message;
 use nftnl::nftnl_sys as sys;
 
 use super::raw::{Raw, Value, c_string};
-use crate::ruleset::{Action, Map, Match, Rule, Side};
+use crate::ruleset::{Action, Map, Match, Protocol, Rule, Side};
 
 /// The name template of anonymous maps; the kernel replaces `%d`.
 pub(super) const ANONYMOUS_MAP: &CStr = c"__map%d";
@@ -81,9 +81,9 @@ fn write_match(condition: &Match, to: &mut Message<'_>) {
             load_address(*side, to);
             between(&range.start().octets(), &range.end().octets(), to);
         }
+        Match::Protocol(protocol) => has_protocol(*protocol, to),
         Match::Ports(protocol, ports) => {
-            load_meta(libc::NFT_META_L4PROTO, FIRST, to);
-            compare(libc::NFT_CMP_EQ, &[protocol.number()], to);
+            has_protocol(*protocol, to);
             load_header(libc::NFT_PAYLOAD_TRANSPORT_HEADER, PORT_OFFSET, 2, FIRST, to);
             between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes(), to);
         }
@@ -96,6 +96,11 @@ fn write_match(condition: &Match, to: &mut Message<'_>) {
         Match::Broadcast => packet_type(libc::PACKET_BROADCAST, to),
         Match::Multicast => packet_type(libc::PACKET_MULTICAST, to),
     }
+}
+
+fn has_protocol(protocol: Protocol, to: &mut Message<'_>) {
+    load_meta(libc::NFT_META_L4PROTO, FIRST, to);
+    compare(libc::NFT_CMP_EQ, &[protocol.number()], to);
 }
 
 fn packet_type(kind: u8, to: &mut Message<'_>) {

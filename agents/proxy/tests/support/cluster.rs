@@ -172,9 +172,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the output of `nft list` for the proxy's tables in node1.
+    /// Returns the output of `nft list` for the proxy's tables in node1. Fails unless `nft` could load it: administrators
+    /// save it as `/etc/nftables.conf`, and one bad line would leave the host without its firewall.
     pub(crate) fn nft(&self) -> Outcome<String> {
-        self.run_nft(&["list", "ruleset"])
+        let (listed, saved) = (self.run_nft(&["list", "ruleset"])?, self.dir.join("saved.nft"));
+        std::fs::write(&saved, format!("flush ruleset\n{listed}"))?;
+        let checked = self.run_nft(&["--check", "--file", &saved.to_string_lossy()]);
+        std::fs::remove_file(saved)?;
+        checked.map(|_| listed)
     }
 
     /// Runs `nft flush ruleset` in node1.
@@ -184,6 +189,9 @@ impl Cluster {
 
     fn run_nft(&self, args: &[&str]) -> Outcome<String> {
         let ran = self.ns("node1").run(|| std::process::Command::new("nft").args(args).output())??;
+        if !ran.status.success() {
+            return Err(String::from_utf8_lossy(&ran.stderr).into());
+        }
         Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
     }
 
@@ -225,7 +233,7 @@ impl Cluster {
     pub(crate) async fn expect_dropped(&self, from: &str, to: SocketAddr) -> Outcome {
         for _ in 0..600 {
             if tokio::time::timeout(Duration::from_millis(300), self.ns(from).connect(to)).await.is_err() {
-                return Ok(());
+                return self.nft().map(drop);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
