@@ -62,7 +62,7 @@ pub(crate) fn start(
     let servers: Vec<&str> = config.members.iter().map(|member| member.client_url.as_str()).collect();
     let mut args = vec![
         "worker".to_owned(),
-        "--colocated".to_owned(),
+        format!("--colocated={}", std::process::id()),
         format!("--name={name}"),
         format!("--dir={}", dir.display()),
         format!("--node-ip={}", config.advertised_ip()?),

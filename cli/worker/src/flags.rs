@@ -128,9 +128,9 @@ pub struct WorkerArgs {
     /// ID of this machine at an external cloud provider, such as aws:///eu-west-1a/i-0123.
     #[arg(long, value_name = "ID")]
     pub(crate) provider_id: Option<String>,
-    /// Whether a master runs this worker as its child process.
-    #[arg(long, hide = true)]
-    pub(crate) colocated: bool,
+    /// The process of the master that runs this worker as its child.
+    #[arg(long, hide = true, value_name = "PID")]
+    pub(crate) colocated: Option<u32>,
     /// Stop and remove this worker's containers and network configuration, then exit.
     #[arg(long)]
     pub(crate) teardown: bool,

@@ -57,7 +57,7 @@ impl WorkerArgs {
     }
 
     fn kube_reserved(&self) -> String {
-        let role = if self.colocated { Role::MasterAndWorker } else { Role::Worker };
+        let role = if self.colocated.is_some() { Role::MasterAndWorker } else { Role::Worker };
         match &self.kube_reserved {
             Some(reserved) => reserved.clone(),
             None if self.is_local() => String::new(),
@@ -107,8 +107,8 @@ pub fn run(args: &WorkerArgs) -> Result<()> {
         Uid::effective().is_root(),
         "a worker requires root to run containers and configure networking; run with sudo"
     );
-    if args.colocated {
-        detach_from_master()?;
+    if let Some(master) = args.colocated {
+        detach_from_master(master)?;
     }
     process::protect_from_oom_killer();
     // With a restrictive inherited umask, non-root containers could not read files that this process and
@@ -206,7 +206,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         servers: &args.server,
         client: connection.client(),
         ca: ca.subscribe(),
-        is_colocated: args.colocated,
+        is_colocated: args.colocated.is_some(),
         health: informers.health(),
     };
     let client_rotation =
@@ -378,8 +378,10 @@ fn cluster_dns(response: &JoinResponse) -> Result<Ipv4Addr> {
 
 /// Makes a colocated worker exit with its master, and undoes the master's tuning, which containers would otherwise
 /// inherit.
-fn detach_from_master() -> Result<()> {
+fn detach_from_master(master: u32) -> Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM)).context("failed to set the parent death signal")?;
+    // No signal comes for a parent that has exited already.
+    ensure!(std::os::unix::process::parent_id() == master, "the master has exited");
     setpriority_process(None, 0).context("failed to reset the process priority")?;
     set_thp_disable(false).context("failed to re-enable transparent huge pages")
 }

@@ -262,7 +262,7 @@ mod tests {
             ("master --node-ip=10.0.0.2", "address: 10.0.0.1", Ok("")),
             ("master", "{node: true, static-pods: /pods, dir: /x}", Ok("--node")),
             ("master --node", "static-pods: /pods", Ok("")),
-            ("worker --colocated", "{vip: 10.0.0.9, static-pods: /pods}", Ok("--static-pods=/pods")),
+            ("worker --colocated=1", "{vip: 10.0.0.9, static-pods: /pods}", Ok("--static-pods=/pods")),
             ("worker --teardown", "new-cluster: true", Ok("")),
             ("master", "{node-ip: 10.0.0.1, address: 10.0.0.2}", Err("the same setting")),
             ("master", "static-pods: /pods", Err("set `node: true`")),

@@ -69,6 +69,7 @@ pub fn xebec(args: &[&str]) -> Result<Output> {
     run(Command::new(binary()?).args(args))
 }
 
+/// Runs a command to its end, and captures its output.
 pub fn run(command: &mut Command) -> Result<Output> {
     let output = command.output().context("failed to start xebec")?;
     Ok(output.into())
