@@ -12,3 +12,4 @@ pub(crate) mod scale;
 pub(crate) mod scope;
 pub(crate) mod update;
 pub(crate) mod watch;
+pub(crate) mod watch_websocket;

@@ -1,4 +1,4 @@
-//! The client commands of the `xebec` binary: kubectl's daily verbs, the commands that read and restore history,
+//! The client commands of `xebec` and `xebecctl`: kubectl's daily verbs, the commands that read and restore history,
 //! and the dashboard. The upstream counterparts are `k8s.io/kubectl` and `k8s.io/cli-runtime`.
 //!
 //! - `commands`: one module per command.
@@ -14,6 +14,7 @@
 //! - All output goes through [`terminal`], which escapes control characters except in the streams of containers.
 
 mod api;
+mod client_key;
 pub mod cluster_dirs;
 mod commands;
 mod discovery;
@@ -31,6 +32,7 @@ mod three_way_merge;
 mod validation;
 
 pub use api::Api;
+pub use client_key::client_key_data;
 pub use commands::history::changes_table;
 pub use commands::{Command, parse};
 pub use kubeconfig::KubeconfigArgs;

@@ -11,6 +11,8 @@ mod blocking;
 mod cache;
 pub mod health;
 pub mod host;
+// The client also builds for macOS.
+#[cfg(target_os = "linux")]
 pub mod process;
 mod tasks;
 

@@ -10,7 +10,7 @@ use registry::UpdatePart;
 
 use super::{ApiBackend, ApiResource};
 use crate::handlers::scope::ResourceRequest;
-use crate::handlers::{create, delete, get, patch, scale, update, watch};
+use crate::handlers::{create, delete, get, patch, scale, update, watch_websocket};
 use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
 use crate::resources::{Overrides, ResourceTable};
@@ -114,7 +114,7 @@ async fn serve_resource(
         ("create", None) if !kind.create_only() => create::create(resource, request.into_body()).await,
         ("get", _) => get::get(resource).await,
         ("list", _) => get::list(resource).await,
-        ("watch", _) => watch::watch(resource).await,
+        ("watch", _) => watch_websocket::watch(resource, request).await,
         ("update", _) => update::update(resource, UpdatePart::Main, request.into_body()).await,
         ("patch", _) => patch::patch(resource, UpdatePart::Main, request.into_body()).await,
         ("delete", _) => delete::delete(resource, request.into_body()).await,

@@ -29,7 +29,7 @@ pub(crate) fn render(
         .collect();
     let users = json!([{
         "name": user,
-        "user": {"client-certificate-data": encode(&pair.cert), "client-key-data": encode(&pair.key)},
+        "user": {"client-certificate-data": encode(&pair.cert), "client-key-data": ctl::client_key_data(&pair.key)?},
     }]);
     let config = json!({
         "apiVersion": "v1",

@@ -96,7 +96,8 @@ impl User {
         create.bind(&api, namespace).await?;
 
         let context = format!("{name}@{}", api.config.cluster_url.host().unwrap_or_default());
-        let user = json!({"client-certificate-data": certificate, "client-key-data": STANDARD.encode(key.serialize_pem())});
+        let key = crate::client_key_data(&key.serialize_pem())?;
+        let user = json!({"client-certificate-data": certificate, "client-key-data": key});
         let config = json!({
             "apiVersion": "v1",
             "kind": "Config",

@@ -217,6 +217,8 @@ fn client_protocols() -> Result<()> {
         ensure!(code == 200 && body.contains(expected), "{path} as {accept}: {code} {body}");
     }
 
+    watch_over_websocket(&kubectl, address)?;
+
     wait_for_value(&kubectl, &["pod", "echo"], ".status.phase", "Running")?;
     for (protocol, message) in [
         ("v4.channel.k8s.io", Message::binary(&b"\0a"[..])),
@@ -252,4 +254,34 @@ fn client_protocols() -> Result<()> {
     scrapes("other", 403)?;
     scrapes("prometheus", 200)?;
     kubectl.ok(&["delete", "clusterrolebinding/scraper", "namespace/protocols", "--wait=false"]).map(drop)
+}
+
+/// Each event is one message, even if several are ready at once, and the end of the watch is a normal close.
+fn watch_over_websocket(kubectl: &Kubectl, proxy: &str) -> Result<()> {
+    ["a", "b"].into_iter().try_for_each(|name| kubectl.create_config_map(name))?;
+    let query = "watch=true&timeoutSeconds=1&fieldSelector=metadata.name!%3Dkube-root-ca.crt";
+    let url = format!("ws://{proxy}/api/v1/namespaces/protocols/configmaps?{query}");
+    for accept in ["application/json", "application/vnd.kubernetes.protobuf"] {
+        let stream = TcpStream::connect(proxy)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let request = ClientRequestBuilder::new(url.parse()?).with_header("Accept", accept);
+        let (mut socket, _) = tungstenite::client(request, stream).map_err(|error| anyhow!("{error}"))?;
+        for name in ["a", "b"] {
+            match socket.read()? {
+                Message::Text(text) => {
+                    let event: Value = serde_json::from_str(&text)?;
+                    ensure!(
+                        event["type"] == "ADDED" && event["object"]["metadata"]["name"] == name,
+                        "{event}"
+                    );
+                }
+                other => {
+                    ensure!(other.into_data().starts_with(b"\n\x05ADDED") && accept.ends_with("protobuf"))
+                }
+            }
+        }
+        let end = socket.read()?;
+        ensure!(matches!(&end, Message::Close(Some(frame)) if u16::from(frame.code) == 1000), "{end:?}");
+    }
+    Ok(())
 }
