@@ -15,6 +15,7 @@ use http::{Request, Response, StatusCode, Uri};
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
 use kube::client::Body;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
@@ -26,13 +27,14 @@ use transport::{Client as Http, Connector, Route};
 use crate::leader_election::{LEADER_PATH, Leader, choose};
 use crate::rest_metrics::RequestTimer;
 
-/// Timeout for connecting and for HTTP/2 keepalive pings, which bounds how long a dead connection goes
-/// unnoticed.
+/// Timeout for HTTP/2 keepalive pings, which bounds how long a dead connection goes unnoticed.
 const PATH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which the current master's leader endpoint is polled.
 const LEADER_POLL: Duration = Duration::from_millis(200);
-/// Timeout of one poll. A master that exceeds it is considered unreachable for that round.
-const LEADER_POLL_TIMEOUT: Duration = Duration::from_millis(300);
+/// The shortest timeout of a poll. A master that exceeds the timeout is considered unreachable for that round.
+const LEADER_POLL_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+/// Timeout for connecting, and the longest one of a poll. With TCP and TLS, a first poll takes three round trips.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_RESPONSE_BYTES_MAX: usize = 16 * 1024;
 /// The reasons for which requests are not sent.
 const NO_LEADER_YET: &str = "no master is known to hold the leader lease";
@@ -135,7 +137,7 @@ impl Connection {
 /// Connects to the cluster, waiting up to `wait` for a master to respond.
 pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection, ConnectError> {
     let mut target = Target::first(&config)?;
-    let poller = LeaderPoller { http: target.http.clone(), servers: target.servers.clone() };
+    let poller = LeaderPoller::new(&target);
     let started = tokio::time::Instant::now();
     loop {
         let round = poller.poll_all(&config.servers).await;
@@ -173,7 +175,7 @@ pub fn connect_lazy(config: ConnectConfig) -> Result<Connection, ConnectError> {
 }
 
 fn start(config: ConnectConfig, target: Target) -> Connection {
-    let poller = LeaderPoller { http: target.http.clone(), servers: target.servers.clone() };
+    let poller = LeaderPoller::new(&target);
     let target = Arc::new(watch::Sender::new(target));
     let transport = Transport {
         target: target.subscribe(),
@@ -203,21 +205,21 @@ fn describe(response: &Result<Leader, PollError>) -> String {
     }
 }
 
-/// Builds an HTTP/2 client. `path_timeout` bounds connecting and keepalive pings; without it the caller must
-/// apply its own timeout.
+/// Builds an HTTP/2 client. `path_timeout` bounds keepalive pings; without it the caller must apply its own
+/// timeout, also to connecting.
 fn http_client(tls: &ClientTls, path_timeout: Option<Duration>) -> Result<Http, TlsError> {
     let mut connector = Connector::new(Route::Cluster).with_tls(tls.config()?);
     let mut options = Http::options();
     options.http2_only(true);
     if let Some(path_timeout) = path_timeout {
-        connector = connector.with_timeout(path_timeout);
+        connector = connector.with_timeout(CONNECT_TIMEOUT);
         options.http2_keep_alive_interval(path_timeout).http2_keep_alive_timeout(path_timeout);
     }
     Ok(Http::new(connector, &options))
 }
 
 /// Sends one request to one server, without failover; used for joining and by tools. There is no timeout,
-/// because there is no alternative server and a distant or busy master may need longer than `PATH_TIMEOUT`.
+/// because there is no alternative server and a distant or busy master may need longer than `CONNECT_TIMEOUT`.
 pub async fn request_once(
     tls: &ClientTls,
     bearer_token: Option<&str>,
@@ -295,11 +297,29 @@ enum PollError {
 struct LeaderPoller {
     http: Http,
     servers: Arc<[Uri]>,
+    /// Follows the response time, and grows while no master responds in time, so that distant ones are found too.
+    timeout: Mutex<Duration>,
 }
 
 impl LeaderPoller {
+    fn new(target: &Target) -> LeaderPoller {
+        let timeout = Mutex::new(LEADER_POLL_TIMEOUT_MIN);
+        LeaderPoller { http: target.http.clone(), servers: target.servers.clone(), timeout }
+    }
+
+    fn allow_twice(&self, time: Duration) {
+        *self.timeout.lock() = (time * 2).clamp(LEADER_POLL_TIMEOUT_MIN, CONNECT_TIMEOUT);
+    }
+
     async fn poll_all(&self, servers: &[Uri]) -> Vec<(Uri, Result<Leader, PollError>)> {
-        join_all(servers.iter().map(|server| async move { (server.clone(), self.poll(server).await) })).await
+        let started = tokio::time::Instant::now();
+        let round =
+            join_all(servers.iter().map(|server| async move { (server.clone(), self.poll(server).await) }))
+                .await;
+        if round.iter().all(|(_, response)| matches!(response, Err(PollError::Unreachable(_)))) {
+            self.allow_twice(started.elapsed());
+        }
+        round
     }
 
     async fn poll(&self, server: &Uri) -> Result<Leader, PollError> {
@@ -318,10 +338,13 @@ impl LeaderPoller {
             let body = body.collect().await.map_err(unreachable)?.to_bytes();
             serde_json::from_slice(&body).map_err(|_| PollError::NoLeader)
         };
-        match tokio::time::timeout(LEADER_POLL_TIMEOUT, request_leader).await {
-            Ok(response) => response,
-            Err(_) => Err(PollError::Unreachable("timed out".to_owned())),
+        let (started, timeout) = (tokio::time::Instant::now(), *self.timeout.lock());
+        let response = tokio::time::timeout(timeout, request_leader).await;
+        let response = response.unwrap_or_else(|_| Err(PollError::Unreachable("timed out".to_owned())));
+        if !matches!(response, Err(PollError::Unreachable(_))) {
+            self.allow_twice(started.elapsed());
         }
+        response
     }
 
     /// Polls the current master, and polls all masters when it is unreachable or no longer the leader.

@@ -47,8 +47,11 @@ impl NodeContext {
     /// Returns whether the cluster itself listens at `frontend`, so that no Service or host port may capture it.
     pub(crate) fn is_cluster_port(&self, frontend: Frontend) -> bool {
         let Frontend { address, protocol, port } = frontend;
+        // A master on this host also listens on the virtual IP, and may on any other address.
+        let is_local = address.is_loopback() || self.host_addresses.contains(&address);
         let is_master = |server: &SocketAddrV4| {
-            *server.ip() == address && (server.port() == port || STORE_PORTS.contains(&port))
+            (*server.ip() == address || (is_local && *server.ip() == self.config.node_ip))
+                && (server.port() == port || STORE_PORTS.contains(&port))
         };
         match protocol {
             // Other nodes' addresses are not known here, and would be their own claims.

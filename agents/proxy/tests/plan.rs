@@ -368,6 +368,25 @@ fn no_load_balancer_or_host_port_captures_a_port_of_the_cluster() {
     }
 }
 
+#[test]
+fn host_port_on_a_master_does_not_capture_the_virtual_ip() {
+    let shared = Ipv4Addr::new(10, 77, 0, 200);
+    let mut context = context();
+    context.host_addresses.insert(shared);
+    context.api_servers.insert(SocketAddrV4::new(NODE, 7443));
+    for (port, is_mapped) in [(7443, false), (2380, false), (443, true)] {
+        let ports = json!([{ "containerPort": 8080, "hostPort": port, "hostIP": shared }]);
+        let pod: Pod = serde_json::from_value(json!({
+            "metadata": { "namespace": "d", "name": "p" },
+            "spec": { "nodeName": "n1", "containers": [{ "name": "c", "ports": ports }] },
+            "status": { "phase": "Running", "podIP": "10.244.1.9" },
+        }))
+        .expect("a Pod");
+        let rules = plan([], &[], [&pod], &context);
+        assert_eq!(!destinations(&rules, at(shared, port)).is_empty(), is_mapped, "{port}");
+    }
+}
+
 fn named(namespace: &str, name: &str, spec: Value) -> Service {
     let object = json!({ "metadata": { "namespace": namespace, "name": name }, "spec": spec });
     serde_json::from_value(object).expect("a Service")

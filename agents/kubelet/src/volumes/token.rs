@@ -69,8 +69,8 @@ impl TokenManager {
         TokenManager { client, signing_key, cached: Mutex::default() }
     }
 
-    /// Returns a token, refreshing it after 80% of its lifetime or when another key signs. If the refresh fails, returns the cached
-    /// token for as long as it is valid.
+    /// Returns a token, refreshing it after 80% of its lifetime or when another key signs. If the refresh fails,
+    /// returns the cached token for as long as it is valid.
     pub(crate) async fn get(
         &self,
         pod: &PodIdentity,
@@ -133,12 +133,13 @@ impl TokenManager {
         let status = response.status.ok_or(TokenError::Incomplete("status"))?;
         let token = status.token.ok_or(TokenError::Incomplete("token"))?;
         let expires = status.expiration_timestamp.ok_or(TokenError::Incomplete("expiration time"))?.0;
-        let lifetime = expires.duration_since(now).max(SignedDuration::ZERO);
-        let lifetime = Duration::try_from(lifetime).unwrap_or_default();
-        let issued = response.metadata.creation_timestamp.map_or(now, |time| time.0);
+        // All times are the master's, so that they stay right when this node's clock is corrected.
+        let seconds = response.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(key.seconds);
+        let lifetime = Duration::from_secs(seconds.unsigned_abs());
+        let issued = expires.saturating_sub(lifetime).unwrap_or(now);
         Ok(CachedToken {
             token,
-            renew_at: after(now, (lifetime * 4 / 5).min(RENEW_MAX)),
+            renew_at: after(issued, (lifetime * 4 / 5).min(RENEW_MAX)),
             expires,
             issued,
             signing_key,
