@@ -19,6 +19,7 @@ use serde::Serialize;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::host_certificates::CertificateStatus;
 use crate::bootstrap::local_cluster::ClusterDir;
 use crate::clients::admin::{Admin, Masters};
@@ -68,6 +69,9 @@ pub struct MasterReport {
     /// The ID of its cluster.
     #[serde(rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
+    /// The shared settings with which it started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<Endpoint>,
     /// Its process ID on its host.
     pub pid: Option<u32>,
     /// Whether `/readyz` succeeded.
@@ -225,7 +229,10 @@ async fn query_master(
             backups,
             admin.announcement(url)
         );
-        member.cluster_id = announcement.ok().map(|announcement| announcement.cluster.id);
+        if let Ok(announcement) = announcement {
+            member.cluster_id = Some(announcement.cluster.id);
+            member.endpoint = announcement.endpoint;
+        }
         member.version = version.ok();
         member.backups = backups.ok();
         let is_standby = status.is_err() && failed_checks.is_some() && member.cluster_id.is_some();

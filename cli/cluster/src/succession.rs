@@ -18,6 +18,8 @@ use anyhow::{Result, ensure};
 pub use ctl::masters::SUCCESSION_PATH as PATH;
 use serde::{Deserialize, Serialize};
 
+use crate::bootstrap::endpoint::Endpoint;
+
 /// The number of former masters that a cluster keeps telling: nine restores of seven masters with no address in common.
 const FORMER_MAX: usize = 63;
 
@@ -175,6 +177,9 @@ pub struct Announcement {
     pub superseded: Option<Superseded>,
     /// Whether its store has stopped and will not start again.
     pub has_stopped: bool,
+    /// The shared settings with which it started, unless `xebec up` manages them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<Endpoint>,
 }
 
 impl Announcement {
@@ -226,6 +231,7 @@ mod tests {
             voters: voters(hosts),
             superseded: None,
             has_stopped: false,
+            endpoint: None,
         }
     }
 

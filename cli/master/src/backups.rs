@@ -164,8 +164,8 @@ impl Backups {
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         // A backup from the future, by a clock that was wrong, must not suspend the schedule.
-        let newest =
-            self.series.list().await?.into_iter().rfind(|(time, _)| *time <= now + CHECK_INTERVAL.as_secs());
+        let latest = now + CHECK_INTERVAL.as_secs();
+        let newest = self.series.list(latest).await?.into_iter().rfind(|(time, _)| *time <= latest);
         if let Some((time, name)) = newest {
             self.status.send_modify(|status| status.newest = Some(self.series.dir.join(&name).to_string()));
             let remaining = self.interval.saturating_sub(Duration::from_secs(now.saturating_sub(time)));

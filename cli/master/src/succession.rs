@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use apimachinery::ApiError;
 use apiserver::ExtensionHandler;
 use async_trait::async_trait;
+use cluster::bootstrap::endpoint::Endpoint;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::multi_host::{self, SharedConfig};
 use cluster::succession::client::{Client, Reply};
@@ -59,12 +60,14 @@ impl Lineage {
             voters: [record::peers(&multi_host::addresses(&config.members))].into(),
             superseded: None,
             has_stopped: false,
+            endpoint: None,
         };
         let dir = multi_host::dir_of(&config.data_dir()).map(PathBuf::from);
         if let Some(dir) = &dir {
             let shared = SharedConfig::read(&config.pki)?;
             own.cluster = shared.generation();
             own.voters = [record::peers(shared.current())].into();
+            own.endpoint = Some(Endpoint::read(&config.pki)?);
             own.superseded = record::read_superseded(dir)?;
         }
         Ok(Arc::new(Lineage {
@@ -151,13 +154,25 @@ impl Lineage {
     /// Reaches the masters that a successor does not know, because they joined after its backup.
     async fn ask_peers(&self, client: &Client, shared: &SharedConfig) -> Result<()> {
         let own = self.announcement().master;
-        let peers = shared.current().values().filter(|address| **address != own.address);
-        let asks = peers.map(async |address| match client.ask(*address).await {
-            Ok(response) => self.hear(&response),
-            // The store reports a peer that is down.
-            Err(_) => Ok(()),
+        let peers = shared.current().values().copied().filter(|address| *address != own.address);
+        let (peers, others) = tokio::join!(self.ask(client, peers.collect()), self.ask_endpoint(client));
+        peers.and(others).map(drop)
+    }
+
+    /// Asks whoever serves at the virtual IP or behind the load balancer. That reaches another cluster of this line
+    /// even if it has none of the masters that this one knows.
+    async fn ask_endpoint(&self, client: &Client) -> Result<Vec<Announcement>> {
+        let endpoint = self.announcement().endpoint.unwrap_or_default();
+        self.ask(client, endpoint.addresses(self.config.networking.api_port).await).await
+    }
+
+    /// Returns the announcements of the masters that respond. The store reports a peer that is down.
+    async fn ask(&self, client: &Client, addresses: Vec<Ipv4Addr>) -> Result<Vec<Announcement>> {
+        let asks = addresses.into_iter().map(async |address| {
+            let Ok(response) = client.ask(address).await else { return Ok(None) };
+            self.hear(&response).map(|()| Some(response))
         });
-        join_all(asks).await.into_iter().collect()
+        join_all(asks).await.into_iter().filter_map(Result::transpose).collect()
     }
 
     /// Tells every former master whose address no current one has.
@@ -187,7 +202,10 @@ impl Lineage {
         loop {
             let shared = SharedConfig::read(&self.config.pki)?;
             let succession = shared.succession.as_ref().context("cluster.json has lost its succession")?;
-            let replies = self.tell_former(&client, succession, shared.current()).await?;
+            let (replies, serving) = tokio::try_join!(
+                self.tell_former(&client, succession, shared.current()),
+                self.ask_endpoint(&client)
+            )?;
             if self.is_superseded() {
                 return Ok(());
             }
@@ -195,6 +213,9 @@ impl Lineage {
                 let mut pending = succession.pending.take().unwrap_or_default();
                 // No former master can run at the address that this one listens on.
                 pending.stopped.insert(own.master.address);
+                for other in serving.iter().filter(|other| own.cluster.supersedes(&other.cluster)) {
+                    pending.voters.extend(other.voters.iter().cloned());
+                }
                 for (master, reply) in &replies {
                     match reply {
                         Reply::Announced(response) => pending.count(&own.cluster, master.address, response),

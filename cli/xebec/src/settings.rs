@@ -12,6 +12,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Arg, ArgMatches, Command};
+use cluster::bootstrap::multi_host::{self, SharedConfig};
 use ctl::cluster_dirs;
 use serde_json::Value;
 
@@ -37,7 +38,12 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
     if let Some(server) = configurable(&command, &words) {
         let path = cluster_dirs::config_file();
         let invalid = || format!("invalid settings in {} or the environment", path.display());
-        let file = read(&path, env(FILE_VARIABLE).is_some()).with_context(invalid)?;
+        let mut file = read(&path, env(FILE_VARIABLE).is_some()).with_context(invalid)?;
+        // The file describes the host's own master, beside which a rehearsal runs.
+        if flag_value(&words, "dir").map(str::to_owned).or_else(|| env("XEBEC_DIR")).is_some_and(is_rehearsal)
+        {
+            file.clear();
+        }
         let added = flags(server, &words, &file, env).with_context(invalid)?;
         check_keys(&command, server, &[&words[..], &added].concat(), &file).with_context(invalid)?;
         args.extend(added.into_iter().map(Into::into));
@@ -82,6 +88,15 @@ fn configurable<'a>(command: &'a Command, words: &[String]) -> Option<&'a Comman
 
 fn has_flag(words: &[String], flag: &str) -> bool {
     words.iter().filter_map(|word| word.strip_prefix("--")?.split('=').next()).any(|name| name == flag)
+}
+
+fn flag_value<'a>(words: &'a [String], flag: &str) -> Option<&'a str> {
+    let index = words.iter().position(|word| has_flag(std::slice::from_ref(word), flag))?;
+    words[index].split_once('=').map(|(_, value)| value).or_else(|| words.get(index + 1).map(String::as_str))
+}
+
+fn is_rehearsal(dir: String) -> bool {
+    SharedConfig::read(&multi_host::shared_dir(dir.as_ref())).is_ok_and(|cluster| cluster.is_rehearsal)
 }
 
 fn read(path: &Path, is_required: bool) -> Result<File> {

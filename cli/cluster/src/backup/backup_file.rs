@@ -137,9 +137,10 @@ impl BackupFile {
         if !location.is_dir().await? {
             return BackupFile::read(location, options).await;
         }
-        let newest = location.list().await?.into_iter().rfind(|name| series::parse_name(name).is_some());
+        let names = location.list().await?;
+        let newest = series::newest(&names, jiff::Timestamp::now().as_second().unsigned_abs());
         let file = location
-            .join(&newest.with_context(|| format!("{location} has no scheduled backup; name a file"))?);
+            .join(newest.with_context(|| format!("{location} has no scheduled backup; name a file"))?);
         writeln!(io::stderr(), "using {}", file.to_string().escape_debug())?;
         BackupFile::read(&file, options).await
     }

@@ -1,7 +1,7 @@
 //! The addresses that all masters of a cluster share: the virtual IP, a load balancer, and further names in the
 //! serving certificates. The upstream counterparts are kubeadm's `controlPlaneEndpoint` and `certSANs`.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use anyhow::Result;
@@ -54,6 +54,22 @@ impl Endpoint {
             .chain(self.vip.map(|vip| vip.to_string()))
             .chain(load_balancer)
             .collect()
+    }
+
+    /// Returns the addresses at which some master listens on `api_port`, whichever masters the cluster has by now. A name
+    /// that does not resolve is left out.
+    pub async fn addresses(&self, api_port: u16) -> Vec<Ipv4Addr> {
+        let mut found = Vec::from_iter(self.vip);
+        if let Some(balancer) =
+            self.load_balancer().filter(|it| it.port_u16().is_none_or(|port| port == api_port))
+        {
+            let resolved = tokio::net::lookup_host((balancer.host(), api_port)).await;
+            found.extend(resolved.into_iter().flatten().find_map(|address| match address {
+                SocketAddr::V4(address) => Some(*address.ip()),
+                SocketAddr::V6(_) => None,
+            }));
+        }
+        found
     }
 
     /// Returns the name and URL of the kubeconfig context that outlives any one master, if there is one.

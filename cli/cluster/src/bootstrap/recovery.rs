@@ -14,6 +14,7 @@ use crate::backup::restore::revision_bump;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
+use crate::bootstrap::relocation;
 use crate::bootstrap::restore::{self, display_name, force_new_cluster, next_steps};
 use crate::files;
 use crate::succession::record;
@@ -45,6 +46,16 @@ pub fn data_dirs(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(cluster.masters.iter().map(|master| cluster_dir.master(&master.name).join("data")).collect())
 }
 
+/// Points out the data that a master has kept from before a change of its address.
+fn mention_kept_data(data_dir: &Path, error: anyhow::Error) -> anyhow::Error {
+    let siblings = data_dir.parent().into_iter().flat_map(std::fs::read_dir).flatten().flatten();
+    let mut names = siblings.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    match names.find(|name| name.starts_with(relocation::KEPT_DATA_PREFIX)) {
+        Some(kept) => error.context(format!("to recover from {kept} beside it, rename that to `data`")),
+        None => error,
+    }
+}
+
 impl LocalSurvivors {
     /// Locks and reads the data directories. Fails if a member is running.
     pub fn inspect(data_dirs: Vec<PathBuf>) -> LocalBoxFuture<'static, Result<LocalSurvivors>> {
@@ -54,7 +65,10 @@ impl LocalSurvivors {
                 match recovery::inspect(&data_dir).await {
                     Ok(inspection) => found.inspected.push((data_dir, inspection)),
                     Err(error @ store::Error::DataDirInUse(_)) => bail!("{error}; stop the survivors first"),
-                    Err(error) => found.skipped.push((data_dir, error.into())),
+                    Err(error) => {
+                        let error = mention_kept_data(&data_dir, error.into());
+                        found.skipped.push((data_dir, error));
+                    }
                 }
             }
             Ok(found)
@@ -139,6 +153,13 @@ async fn recover_member(
         files::read_json::<MasterConfig>(&data_dir.with_file_name("config.json")).is_err(),
         "{} belongs to a master of `xebec up`; use --dir with the cluster directory",
         data_dir.display()
+    );
+    let own = data_dir.with_file_name("data");
+    ensure!(
+        own == data_dir || multi_host::dir_of(&own).is_none(),
+        "{} belongs to a master, which starts only from {}; rename it to that first",
+        data_dir.display(),
+        own.display()
     );
     let survivor = &chosen.survivor;
     let member = survivor.members.iter().find(|member| member.id == survivor.member);

@@ -58,8 +58,8 @@ pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
     (if reasons.is_empty() { Verdict::Healthy } else { Verdict::Degraded }, reasons)
 }
 
-/// Returns advice about election timeouts, backups, keys, certificates and versions. None of it affects whether the cluster serves, so
-/// it does not change the verdict.
+/// Returns advice about timeouts, backups, keys, certificates, settings and versions. None of it affects whether the
+/// cluster serves, so it does not change the verdict.
 pub fn warnings(report: &Report) -> Vec<String> {
     let members = &report.members;
     let mut warnings: Vec<String> = members.iter().filter_map(timeout_warning).collect();
@@ -75,11 +75,26 @@ pub fn warnings(report: &Report) -> Vec<String> {
     let nodes = report.nodes.iter().flatten().filter(|node| node.ready);
     let lines = nodes.flat_map(|node| node.warnings.iter().map(|line| format!("node {}: {line}", node.name)));
     warnings.extend(abridge(lines.collect()));
+    warnings.extend(settings_warning(members));
+    if members.len() == 2 {
+        warnings.push("two masters stop serving if either fails; join a third".to_owned());
+    }
     let mut versions = members.iter().filter_map(|member| member.version.as_ref());
     if versions.next().is_some_and(|first| versions.any(|other| other != first)) {
         warnings.push("the masters run different versions; finish the upgrade or roll it back".to_owned());
     }
     warnings
+}
+
+/// This is no more than a warning, because a setting is changed by restarting one master after the other.
+fn settings_warning(members: &[MasterReport]) -> Option<String> {
+    let mut known = members.iter().filter_map(|member| Some((&member.name, member.endpoint.as_ref()?)));
+    let (first, settings) = known.next()?;
+    let (other, _) = known.find(|(_, own)| *own != settings)?;
+    Some(format!(
+        "{first} and {other} differ in shared settings such as --vip, which then depend on the leader; compare `endpoint` in \
+         `xebec status -o json`, and restart all masters with the same flags"
+    ))
 }
 
 fn node_problems(node: &Node) -> Vec<String> {

@@ -16,6 +16,7 @@ use serde_json::json;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "succession::lost_masters_return", run: lost_masters_return },
+    Scenario { name: "succession::copies_and_old_backups", run: copies_and_old_backups },
     Scenario { name: "succession::rehearsal", run: rehearsal },
 ];
 
@@ -152,6 +153,31 @@ fn lost_masters_return() -> Result<()> {
         fs::rename(masters.dir(0).join(name), masters.path(&format!("old-{name}")))?;
     }
     join(&mut masters, 0, 1)
+}
+
+/// Neither a copy of a sole master's directory nor its backup, restored after others have taken over, becomes a second
+/// cluster. The backup knows only the virtual IP.
+fn copies_and_old_backups() -> Result<()> {
+    let mut masters = Masters::new(4)?;
+    let [first, spare] = [0, 3].map(|host| masters.address(host).to_owned());
+    masters.start(0, &["--new-cluster", "--address", &first, "--vip", "10.98.3.100"])?;
+    save(&masters)?;
+    let key = recovery_key(&masters)?;
+    let copy = std::process::Command::new("cp").arg("-a").args([masters.dir(0), masters.dir(3)]).status()?;
+    ensure!(copy.success());
+    let error = xebec(&masters, 3, &["master", "--address", &spare])?.rejected()?;
+    ensure!(error.contains("this cluster is running on a"), "{error}");
+    fs::remove_dir_all(masters.dir(3))?;
+
+    [1, 2].into_iter().try_for_each(|host| join(&mut masters, host, 0))?;
+    masters.kill(0);
+    eventually("another master has the virtual IP", TIMEOUT, || {
+        xebec(&masters, 1, &["get", "namespace", "default"])?.ok()
+    })?;
+    restore(&masters, 3, &["--recovery-key", &key, "--name", "a", "--lost", "a"])?;
+    let _restored = masters.spawn_beside(3, &["master", "--dir", &masters.path("d"), "--address", &spare])?;
+    [1, 2].into_iter().try_for_each(|host| expect_refusal(&masters, host, SUPERSEDED))?;
+    masters.wait_ready(3)
 }
 
 /// A rehearsal runs on the host of a live master, and calls none of the webhooks in the backup.

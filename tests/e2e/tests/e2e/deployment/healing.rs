@@ -85,6 +85,8 @@ pub(super) fn wrong_clocks_and_a_new_address() -> Result<()> {
     let started =
         [masters[1].spawn(&clock.wrap("xebec master"))?, masters[2].spawn(&clock_of_c.wrap("xebec master"))?];
     masters[1].wait_ready(&started[0])?;
+    eventually("the others have a quorum", READY, || kubectl.create_config_map("moving"))?;
+    masters[0].rejects("xebec master --address 127.0.1.1", "does not respond to that address")?;
     masters[0].start(&moved)?;
     eventually("the others know the new address", READY, || {
         let status = masters[1].run("xebec status")?.ok()?;
