@@ -96,8 +96,11 @@ pub(crate) async fn release(config: &KubeletConfig) {
                 }
             }
         }
-        for dir in [CNI_CONF_DIR, CNI_BIN_DIR] {
-            let _ = Path::new(dir).ancestors().take(2).try_for_each(fs::remove_dir);
+        let remove = |dir: &str| Path::new(dir).ancestors().take(2).try_for_each(fs::remove_dir);
+        let _ = remove(CNI_BIN_DIR);
+        // The host's own containerd has created this directory, and watches it.
+        if !Path::new(SOCKETS[1]).exists() {
+            let _ = remove(CNI_CONF_DIR);
         }
     }
 }

@@ -41,6 +41,30 @@ impl fmt::Display for Firewall {
 }
 
 impl Firewall {
+    /// Returns a command line that admits everyone to the `tcp` ports and to the overlay's port, or `None` if this
+    /// firewall does not filter the host's own traffic.
+    pub fn port_commands(&self, tcp: &[u16]) -> Option<String> {
+        let ports = tcp.iter().map(|port| ("tcp", *port)).chain([("udp", overlay::PORT)]);
+        let mut commands = Vec::new();
+        for (protocol, port) in ports {
+            commands.push(match self {
+                Firewall::Ufw => format!("ufw allow {port}/{protocol}"),
+                Firewall::Firewalld => format!("firewall-cmd --permanent --add-port={port}/{protocol}"),
+                Firewall::Iptables { chain: "FORWARD", .. } => return None,
+                Firewall::Iptables { program, chain } => {
+                    format!("{program} -I {chain} -p {protocol} --dport {port} -j ACCEPT")
+                }
+                Firewall::Nftables(chain) => {
+                    format!("nft insert rule {chain} {protocol} dport {port} accept")
+                }
+            });
+        }
+        if *self == Firewall::Firewalld {
+            commands.push("firewall-cmd --reload".to_owned());
+        }
+        Some(commands.join(" && "))
+    }
+
     /// Returns a command line that admits the traffic of the pods in `pods`, and that of the overlay.
     pub fn commands(&self, pods: Subnet) -> String {
         let port = overlay::PORT;

@@ -11,6 +11,7 @@ use client::k8s_openapi::api::core::v1::{Pod, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use network::overlay;
 
+use crate::fragment::single;
 pub use crate::fragment::{Fragment, NodeContext};
 use crate::host_ports::plan_pod;
 use crate::ruleset::{
@@ -137,7 +138,14 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
     }
     fragment.hooked("filter-input", Hook::FilterInput, input);
     fragment.hooked("filter-forward", Hook::FilterForward, forward);
-    fragment.hooked("filter-output", Hook::FilterOutput, passing);
+    let mut output = passing;
+    // While the worker restarts, nothing listens for DNS queries. Resolvers give up at once on a port unreachable, but
+    // repeat a query that has no response.
+    if !config.replaced.dns {
+        let matches = vec![Match::Source(single(config.dns_listen)), Match::Icmp];
+        output.push(Rule { matches, action: Action::Drop });
+    }
+    fragment.hooked("filter-output", Hook::FilterOutput, output);
 
     fragment.chain(&MARK_CHAIN.into(), vec![Rule { matches: Vec::new(), action: Action::Mark }]);
     fragment.chain(&REJECT_CHAIN.into(), vec![Rule { matches: Vec::new(), action: Action::Reject }]);

@@ -172,6 +172,8 @@ pub enum Match {
     InPeerSet(Side, ChainName),
     /// The packet has this protocol, and its destination port is in a range.
     Ports(Protocol, RangeInclusive<u16>),
+    /// The packet is ICMP.
+    Icmp,
     /// The destination address, protocol and port are in a peer set.
     InPortSet(ChainName),
     /// The packet arrived on this interface, or on a port of this bridge.

@@ -42,6 +42,9 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 const ADDRESSES_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which resolv.conf is read. inotify would miss a file behind a symbolic link or a mount.
 const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for which a starting DNS server waits for the Services. After that it serves without them, so that other
+/// names resolve while no master is reachable. It is glibc's timeout for one attempt.
+const DNS_SYNC_WAIT: Duration = Duration::from_secs(5);
 pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 /// The remedy for rules that cannot be installed.
 pub(crate) const CHECK_NFTABLES: &str = "check that the kernel supports nftables, with `nft list ruleset`";
@@ -125,7 +128,11 @@ pub async fn run(
             name_servers
         )
     }));
-    let serving = OptionFuture::from(listeners.map(|listeners| dns.clone().serve(listeners, stop.clone())));
+    let serving = OptionFuture::from(listeners.map(async |listeners| {
+        // Queries wait in the sockets meanwhile, since resolvers give up on SERVFAIL.
+        stop.run_until_cancelled(tokio::time::timeout(DNS_SYNC_WAIT, dns.completed())).await;
+        dns.clone().serve(listeners, stop.clone()).await;
+    }));
     tokio::join!(serving, syncing);
     Ok(())
 }
@@ -233,7 +240,7 @@ impl Syncer {
         let mut context = self.node_context().await;
         let base = base(&context);
         self.plan(&mut context);
-        self.dns.update(Zone::set_complete);
+        self.dns.set_complete();
         let mut installed: Option<Ruleset> = None;
         loop {
             let wanted = assemble(&base, &self.service_fragments, &self.pod_fragments);

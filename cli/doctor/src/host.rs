@@ -217,18 +217,18 @@ async fn check_firewall() -> Outcome {
     let Some(pods) = Networking::default().pod_cidr.parse().ok().filter(|_| can_list) else {
         return Outcome::Skipped("neither nft nor iptables is installed".to_owned());
     };
-    let finding = |firewall: firewall::Firewall| {
-        Finding::warning(
-            "FirewallActive",
-            format!("the host's firewall drops packets by {firewall}"),
-            format!(
-                "admit other hosts to the TCP ports {API_PORT}, {PEER_PORT} and {KUBELET_PORT}; if the pod network fails \
-                 after installation, run `{}`",
-                firewall.commands(pods)
-            ),
-        )
-    };
-    Outcome::Checked(firewall::inspect().await.into_iter().map(finding).collect())
+    let mut findings = Vec::new();
+    for firewall in firewall::inspect().await {
+        let Some(commands) = firewall.port_commands(&[API_PORT, PEER_PORT, KUBELET_PORT]) else { continue };
+        let mut remedy = format!("unless they are open, run `{commands}`");
+        // A worker admits its pods in the other firewalls.
+        if matches!(firewall, firewall::Firewall::Nftables(_)) {
+            remedy += &format!("; to admit pods, run `{}`", firewall.commands(pods));
+        }
+        let problem = format!("{firewall} may keep other hosts from the cluster's ports");
+        findings.push(Finding::warning("FirewallActive", problem, remedy));
+    }
+    Outcome::Checked(findings)
 }
 
 async fn check_servers(servers: &[Uri]) -> Outcome {

@@ -372,8 +372,15 @@ impl StandaloneArgs {
                 "an even number of masters tolerates no more failures than one fewer; add a master"
             );
         }
-        if !is_first_start || voters >= MASTERS_RECOMMENDED {
+        if !is_first_start {
             return Ok(());
+        }
+        let (name, url) = (&config.member.name, &config.member.client_url);
+        if voters >= MASTERS_RECOMMENDED {
+            return Ok(writeln!(
+                std::io::stdout(),
+                "{name} is ready as master {voters}. Check the cluster with `xebec status`."
+            )?);
         }
         if systemd::is_stdout_journal() {
             tracing::info!("to add a master, run `xebec token create --master --print-join-command`");
@@ -385,7 +392,6 @@ impl StandaloneArgs {
         created.map_err(|error| anyhow::anyhow!(error.message))?;
         let mut flags = String::from(if self.node { " --node" } else { "" });
         flags.extend(self.node_args.node_taint.iter().map(|taint| format!(" --node-taint {taint}")));
-        let (name, url) = (&config.member.name, &config.member.client_url);
         Ok(writeln!(
             std::io::stdout(),
             "{name} is ready as master {voters} of {MASTERS_RECOMMENDED}. Run this on the next host; the token works \

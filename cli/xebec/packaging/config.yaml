@@ -1,5 +1,4 @@
 # Settings of `xebec master`, `xebec worker` and `xebec store`. Each key is a flag of one of them, without its dashes.
-# A key that has no effect on the host's server is an error.
 # The command line and XEBEC_* environment variables take precedence.
 
 # On the first master:

@@ -36,6 +36,8 @@ const ALIASES_MAX: usize = 8;
 /// The DNS server state.
 pub(crate) struct Dns {
     zone: RwLock<Zone>,
+    /// Canceled when the zone is complete.
+    complete: CancellationToken,
     overrides: Overrides,
     forwarder: Forwarder,
 }
@@ -57,7 +59,12 @@ impl Listeners {
 impl Dns {
     /// Creates a server that is authoritative for `zone` and forwards other queries.
     pub(crate) fn new(zone: Zone, forwarder: Forwarder) -> Dns {
-        Dns { zone: RwLock::new(zone), overrides: Overrides::default(), forwarder }
+        Dns {
+            zone: RwLock::new(zone),
+            complete: CancellationToken::new(),
+            overrides: Overrides::default(),
+            forwarder,
+        }
     }
 
     /// Adds host entries and stub domains.
@@ -68,6 +75,17 @@ impl Dns {
     /// Modifies the zone under its write lock.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Zone)) {
         change(&mut self.zone.write());
+    }
+
+    /// Records that the zone has all Services.
+    pub(crate) fn set_complete(&self) {
+        self.update(Zone::set_complete);
+        self.complete.cancel();
+    }
+
+    /// Waits for [`Dns::set_complete`].
+    pub(crate) async fn completed(&self) {
+        self.complete.cancelled().await;
     }
 
     /// Forwards to `upstreams` from now on.

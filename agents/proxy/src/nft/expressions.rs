@@ -87,6 +87,10 @@ fn write_match(condition: &Match, to: &mut Message<'_>) {
             load_header(libc::NFT_PAYLOAD_TRANSPORT_HEADER, PORT_OFFSET, 2, FIRST, to);
             between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes(), to);
         }
+        Match::Icmp => {
+            load_meta(libc::NFT_META_L4PROTO, FIRST, to);
+            compare(libc::NFT_CMP_EQ, &[libc::IPPROTO_ICMP as u8], to);
+        }
         Match::InputInterface(name) => {
             load_meta(libc::NFT_META_IIFNAME, FIRST, to);
             let mut padded = name.as_bytes().to_vec();

@@ -58,6 +58,12 @@ pub(super) struct Supervisor {
 impl Supervisor {
     /// Keeps the process running. It has no state to save, so it is killed without a grace period.
     pub(super) async fn run(self, task: Task) {
+        // A joining master has no RBAC rules yet. Every informer would log a denial, and hide why the data is late.
+        while self.store.status().applied.0 == 0 {
+            if tokio::time::timeout(CHECK_INTERVAL, task.stopping()).await.is_ok() {
+                return;
+            }
+        }
         let mut program =
             Controllers { supervisor: self, task: task.clone(), strikes: Strikes::default(), current: None };
         supervise(&mut program, RESTART, Duration::ZERO, &task).await;
