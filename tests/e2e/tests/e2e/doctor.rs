@@ -80,13 +80,18 @@ fn before_installation() -> Result<()> {
         command.args(["--net", "--mount", "sh", "-ec", &script, "sh"]).arg(binary()?);
         anyhow::Ok(Output::from(command.args(["doctor", "--dir"]).arg(&absent).output()?))
     };
-    let good = examine("true")?.ok()?;
+    // As with Docker. A worker admits its pods there.
+    let good = examine("iptables -P FORWARD DROP")?.ok()?;
     ensure!(good.contains("before installation") && good.contains("ok       firewall"), "{good}");
     ensure!(!absent.exists(), "the command created its directory");
 
     let script =
-        "mount -t tmpfs none /usr/lib/cni; iptables -P FORWARD DROP; ip route add 10.244.7.0/24 dev lo";
-    let expected = ["CNI plugins bridge, host-local, loopback", "iptables -I FORWARD", "another --pod-cidr"];
+        "mount -t tmpfs none /usr/lib/cni; iptables -P INPUT DROP; ip route add 10.244.7.0/24 dev lo";
+    let expected = [
+        "CNI plugins bridge, host-local, loopback",
+        "iptables -I INPUT -p tcp --dport 6443",
+        "another --pod-cidr",
+    ];
     expect_failure(&examine(script)?, &expected)?;
 
     let _taken = TcpListener::bind("127.0.0.1:2380")?;
