@@ -109,8 +109,8 @@ mod tests {
             let tmp = tempfile::tempdir()?;
             let series =
                 Series { dir: Location::Local(tmp.path().to_owned()), cluster: cluster.to_owned(), keep: 2 };
-            let names =
-                [(900, 1), (901, 2), (10, 3), (11, 4)].map(|(time, at)| series.name(time, Revision(at), "x"));
+            let names = [(900, 1), (901, 2), (10, 3), (11, 4)]
+                .map(|(time, at)| series.name(time, Revision(at), "snapshot"));
             names.iter().try_for_each(|name| std::fs::write(tmp.path().join(name), ""))?;
             assert_eq!(newest(&names, 12), Some(&names[3]));
             series.prune(&names[3]).await?;

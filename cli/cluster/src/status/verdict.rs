@@ -279,7 +279,11 @@ mod tests {
         assert!(warn(vec![with("1", None)]).contains("new-recovery-key"));
         let failing =
             MasterReport { tasks: vec![failing_task("backups", Impact::Warning)], ..master("b", "Follower") };
-        assert_eq!(warn(vec![good, failing]), "task backups on b has been failing for 3s: full; free space");
+        assert!(warn(vec![good.clone(), good.clone()]).contains("join a third"));
+        assert_eq!(
+            warn(vec![good.clone(), good, failing]),
+            "task backups on b has been failing for 3s: full; free space"
+        );
     }
 
     #[test]

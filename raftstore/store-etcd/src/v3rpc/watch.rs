@@ -70,7 +70,9 @@ struct WatchStream<S> {
 struct WatchState {
     puts: bool,
     deletes: bool,
-    prev_kv: bool,
+    /// If previous values were requested, the revision after which events have them. As in etcd, the event at the
+    /// compacted revision has none, and kube-apiserver's tests expect that.
+    prev_kv_after: Option<Revision>,
     fragment: bool,
     notify: bool,
     /// Whether events were sent since the last progress notification.
@@ -257,7 +259,7 @@ impl<S> WatchStream<S> {
             WatchState {
                 puts: !filters.contains(&FilterType::Noput),
                 deletes: !filters.contains(&FilterType::Nodelete),
-                prev_kv: request.prev_kv,
+                prev_kv_after: request.prev_kv.then(|| self.ctx.store.status().compacted),
                 fragment: request.fragment,
                 notify: request.progress_notify,
                 sent: false,
@@ -371,10 +373,11 @@ impl WatchState {
             EventKind::Put => (mvccpb::event::EventType::Put, self.puts),
             EventKind::Delete => (mvccpb::event::EventType::Delete, self.deletes),
         };
+        let has_prev_kv = self.prev_kv_after.is_some_and(|after| event.kv.mod_revision > after);
         wanted.then(|| mvccpb::Event {
             r#type: kind.into(),
             kv: Some(range::key_value(&event.kv, true)),
-            prev_kv: event.prev.as_ref().filter(|_| self.prev_kv).map(|prev| range::key_value(prev, true)),
+            prev_kv: event.prev.as_ref().filter(|_| has_prev_kv).map(|prev| range::key_value(prev, true)),
         })
     }
 }

@@ -109,6 +109,26 @@ async fn compaction_to_zero_succeeds_once() -> TestResult {
 }
 
 #[tokio::test]
+async fn event_at_the_compacted_revision_has_no_previous_value() -> TestResult {
+    with_client(async |_, mut client| {
+        client.put("k", "first", None).await?;
+        let compacted = client.put("k", "second", None).await?.header().ok_or("no header")?.revision();
+        client.put("k", "third", None).await?;
+        client.compact(compacted, None).await?;
+        let options = WatchOptions::new().with_start_revision(compacted).with_prev_key();
+        let mut watch = client.watch("k", Some(options)).await?;
+        let mut previous = Vec::new();
+        while previous.len() < 2 {
+            let response = watch.message().await?.ok_or("no response")?;
+            previous.extend(response.events().iter().map(|event| Some(event.prev_kv()?.value().to_vec())));
+        }
+        assert_eq!(previous, [None, Some(b"second".to_vec())]);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
 async fn puts_may_follow_a_delete_to_the_end_of_the_key_space() -> TestResult {
     with_client(async |_, mut client| {
         for key in ["a", "b", "c", "e"] {
