@@ -11,7 +11,7 @@ mod blocking;
 mod cache;
 pub mod health;
 pub mod host;
-// The client also builds for macOS.
+// The client must not depend on Linux.
 #[cfg(target_os = "linux")]
 pub mod process;
 mod tasks;

@@ -1,4 +1,4 @@
-//! The client commands of `xebec` as a program of their own, for workstations. It needs no system library, and no Linux.
+//! The client commands of `xebec` as a program of their own, for workstations. It needs no system library.
 
 use std::process::ExitCode;
 
