@@ -16,7 +16,8 @@ fn seeds_cover_all_history_faults() {
         ..SeedOptions::default()
     };
     let mut missing = WANTED.to_vec();
-    for seed in 101..=130 {
+    // About one seed in thirty reads a corrupted block, and any change to the simulator changes which.
+    for seed in 101..=300 {
         let report = sim::run_seed(seed, &options);
         assert_eq!(report.verdict, Verdict::Pass, "{report}");
         let occurred = |what: &str| {
@@ -27,5 +28,5 @@ fn seeds_cover_all_history_faults() {
             return;
         }
     }
-    panic!("history events not seen in 30 seeds: {missing:?}");
+    panic!("history events not seen in 200 seeds: {missing:?}");
 }
