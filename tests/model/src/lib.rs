@@ -1,12 +1,15 @@
-//! Models that check [`store_election::Voter`] for safety, with Stateright. The counterpart in etcd is its TLA+
+//! Models that check [`store_election::Voter`] and [`fencing`] for safety, with Stateright. The counterpart in etcd is its TLA+
 //! specification, but these run the code that a member runs.
 //!
 //! Raft itself is openraft's, and is modeled by its rules from the paper. `history` explores bootstrap, lost data
-//! directories and replacement, and `lease` explores time, restarts and transfers. Each can be checked with one
+//! directories and replacement, and `lease` explores time, restarts and transfers. `fence` and `promises` explore
+//! fenced pods with and without a quorum. Each can be checked with one
 //! [`Rule`] left out, which must make it fail.
 
+mod fence;
 mod history;
 mod lease;
+mod promises;
 
 use std::fmt::{self, Display, Formatter};
 use std::hash::Hash;
@@ -41,6 +44,48 @@ pub enum Rule {
     LeaderReleasesFirst,
     /// A member supports no successor while the previous holder may count on the lease.
     SuccessorWaits,
+    /// A pod has a deadline before a renewal lists it.
+    EnforcedBeforeListed,
+    /// It keeps that until a renewal without it is acknowledged.
+    EnforcedUntilUnlisted,
+    /// A permit counts from when its renewal was sent.
+    PermitCountsFromSending,
+    /// A fenced pod starts only with a confirmed permit.
+    StartNeedsPermit,
+    /// A permit is confirmed only after a read has found the pod undeleted.
+    OwnershipIsConfirmed,
+    /// A worker knows after a reboot which pods it had armed.
+    RebootExpiresPermits,
+    /// A renewal is conditional on the Lease that the worker has read.
+    RenewalIsConditional,
+    /// A worker does not arm a Lease that is marked as fenced.
+    FenceEndsRenewals,
+    /// That mark is conditional on the last renewal.
+    FenceIsConditional,
+    /// The masters wait for longer than a permit lasts.
+    Margin,
+    /// A new leader counts from when it saw the renewal itself.
+    LeaderTimesRenewalItself,
+    /// The Lease decides which pods are replaced, not their labels.
+    OnlyArmedPodsAreReplaced,
+    /// A record that an older worker has carried over is void.
+    RecordNamesRenewal,
+    /// A worker may arm again only after the fenced pods are deleted.
+    ReleaseFollowsDeletion,
+    /// A worker needs a promise from every majority of its witnesses.
+    PromisesBlockEveryMajority,
+    /// Promises count from when the worker asked.
+    PromiseCountsFromAsking,
+    /// Promises do not extend a permit that has expired.
+    PromisesReviveNothing,
+    /// A worker counts no promises while its Lease may name other witnesses.
+    WitnessesAreCommitted,
+    /// The leader asks a majority of the witnesses before it fences.
+    MajorityConsents,
+    /// Their answers cover the same interval.
+    AnswersCoverOneInterval,
+    /// A master that starts assumes that it has just promised.
+    StartCountsAsPromise,
 }
 
 impl Rule {
@@ -58,6 +103,33 @@ impl Rule {
         Rule::LeaderReleasesFirst,
         Rule::SuccessorWaits,
     ];
+    /// The rules that [`check_fence`] depends on.
+    pub const FENCE: [Rule; 14] = [
+        Rule::EnforcedBeforeListed,
+        Rule::EnforcedUntilUnlisted,
+        Rule::PermitCountsFromSending,
+        Rule::StartNeedsPermit,
+        Rule::OwnershipIsConfirmed,
+        Rule::RebootExpiresPermits,
+        Rule::RenewalIsConditional,
+        Rule::FenceEndsRenewals,
+        Rule::FenceIsConditional,
+        Rule::Margin,
+        Rule::LeaderTimesRenewalItself,
+        Rule::OnlyArmedPodsAreReplaced,
+        Rule::RecordNamesRenewal,
+        Rule::ReleaseFollowsDeletion,
+    ];
+    /// The rules that [`check_promises`] depends on.
+    pub const PROMISES: [Rule; 7] = [
+        Rule::PromisesBlockEveryMajority,
+        Rule::PromiseCountsFromAsking,
+        Rule::PromisesReviveNothing,
+        Rule::WitnessesAreCommitted,
+        Rule::MajorityConsents,
+        Rule::AnswersCoverOneInterval,
+        Rule::StartCountsAsPromise,
+    ];
 }
 
 /// The bounds of a search.
@@ -65,9 +137,9 @@ impl Rule {
 pub struct Bounds {
     /// The number of voters.
     pub voters: usize,
-    /// The last term.
+    /// The last term. The models of fenced pods have one more renewal, or one more tick.
     pub terms: u64,
-    /// The number of lost data directories, or of restarts, transfers and recorded timeouts.
+    /// The number of lost data directories, or of restarts, transfers and recorded timeouts, or of a worker's faults.
     pub faults: u8,
     /// The rule to leave out.
     pub without: Option<Rule>,
@@ -107,6 +179,16 @@ pub fn check_history(bounds: Bounds) -> Outcome {
 /// Checks that two members never hold the leader lease at once.
 pub fn check_lease(bounds: Bounds) -> Outcome {
     search(lease::Lease(bounds), bounds)
+}
+
+/// Checks that a fenced pod never runs once it has been replaced.
+pub fn check_fence(bounds: Bounds) -> Outcome {
+    search(fence::Fence(bounds), bounds)
+}
+
+/// Checks that no node is fenced while promises keep its pods running.
+pub fn check_promises(bounds: Bounds) -> Outcome {
+    search(promises::QuorumLoss(bounds), bounds)
 }
 
 fn search<M>(model: M, bounds: Bounds) -> Outcome

@@ -1,6 +1,6 @@
-//! Checks both models exhaustively for three voters, and that each rule is needed.
+//! Checks the models exhaustively for three voters, and that each rule is needed.
 
-use model::{Bounds, Outcome, Rule, check_history, check_lease};
+use model::{Bounds, Outcome, Rule, check_fence, check_history, check_lease, check_promises};
 
 /// Some rules matter only after two faults. `make acceptance` does the whole search with that many, which takes minutes.
 fn check(search: fn(Bounds) -> Outcome, bounds: Bounds, rules: &[Rule]) {
@@ -24,4 +24,18 @@ fn history_is_kept_only_with_every_rule() {
 #[test]
 fn lease_is_exclusive_only_with_every_rule() {
     check(check_lease, Bounds { voters: 3, terms: 2, faults: 2, without: None, time: None }, &Rule::LEASE);
+}
+
+#[test]
+fn fenced_pod_never_runs_twice_only_with_every_rule() {
+    check(check_fence, Bounds { voters: 3, terms: 2, faults: 2, without: None, time: None }, &Rule::FENCE);
+}
+
+#[test]
+fn promises_hold_off_fencing_only_with_every_rule() {
+    check(
+        check_promises,
+        Bounds { voters: 3, terms: 2, faults: 1, without: None, time: None },
+        &Rule::PROMISES,
+    );
 }
