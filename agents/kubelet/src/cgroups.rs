@@ -3,6 +3,7 @@
 //! A pod's cgroup weighs it against other pods; the runtime manages the container cgroups below it. The
 //! values are computed in [`crate::qos`].
 
+pub(crate) mod counters;
 pub(crate) mod hierarchy;
 mod slices;
 
@@ -173,7 +174,8 @@ fn pids(dir: &Path) -> Vec<i32> {
     all
 }
 
-fn is_used(cgroup: &str) -> bool {
+/// Returns whether a cgroup or a descendant has a process.
+pub(crate) fn is_used(cgroup: &str) -> bool {
     dirs(cgroup).iter().any(|dir| !pids(dir).is_empty())
 }
 
@@ -201,14 +203,44 @@ pub(crate) async fn remove_if_unused(hierarchy: &Hierarchy, cgroup: &str) {
     remove_dirs(cgroup);
 }
 
+/// Sends SIGKILL to the processes in a cgroup and its descendants.
+pub(crate) fn kill_processes(cgroup: &str) {
+    // Only v2 has this file, since Linux 5.14. It also catches processes that are forking.
+    write_if_present(cgroup, "cgroup.kill", "1");
+    for pid in dirs(cgroup).iter().flat_map(|dir| pids(dir)).filter(|pid| *pid > 0) {
+        // It may have exited meanwhile.
+        let _ = signal::kill(Pid::from_raw(pid), Signal::SIGKILL);
+    }
+}
+
+/// Makes every fork in a cgroup fail, including those with which a runtime starts a container.
+pub(crate) fn seal(cgroup: &str) {
+    write_if_present(cgroup, "pids.max", "0");
+}
+
+/// Reverts [`seal`].
+pub(crate) fn unseal(cgroup: &str) {
+    write_if_present(cgroup, "pids.max", "max");
+}
+
+fn write_if_present(cgroup: &str, file: &str, text: &str) {
+    for dir in dirs(cgroup) {
+        // A cgroup file system creates no files.
+        let _ = fs::write(dir.join(file), text);
+    }
+}
+
+/// Moves this process to the root cgroup, which cannot be frozen. Inside a container, that may have no effect.
+pub(crate) fn move_to_root() {
+    let mount = if is_v2() { ROOT.into() } else { Path::new(ROOT).join("freezer") };
+    let _ = fs::write(mount.join("cgroup.procs"), "0");
+}
+
 /// Kills the processes in a cgroup and its descendants, and removes them.
 pub(crate) async fn kill(hierarchy: &Hierarchy, cgroup: &str) {
     let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
     while !hierarchy.name().is_empty() && tokio::time::Instant::now() < deadline {
-        for pid in dirs(cgroup).iter().flat_map(|dir| pids(dir)).filter(|pid| *pid > 0) {
-            // It may have exited meanwhile.
-            let _ = signal::kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
+        kill_processes(cgroup);
         remove_if_unused(hierarchy, cgroup).await;
         if dirs(cgroup).is_empty() {
             return;

@@ -99,6 +99,8 @@ pub struct KubeletConfig {
     pub eviction_soft_grace_period: String,
     /// Maximum termination grace period for a pod evicted by a soft threshold.
     pub eviction_pod_grace_max: Duration,
+    /// Fenced pods.
+    pub fencing: FencingConfig,
     /// Graceful node shutdown.
     pub shutdown: ShutdownConfig,
     /// Resources reserved for the kubelet and the container runtime, such as `cpu=100m,memory=200Mi`.
@@ -120,6 +122,17 @@ pub enum CgroupDriver {
     Cgroupfs,
     /// They ask systemd for slices and scopes.
     Systemd,
+}
+
+/// Settings for fenced pods. The executable must run [`crate::run_fence_enforcer`] as `fence-enforcer DIR`.
+#[derive(Clone, Debug)]
+pub struct FencingConfig {
+    /// Directory for their deadlines. It should be in memory, and must survive a restart of the kubelet.
+    pub state_dir: PathBuf,
+    /// The watchdog device that resets the host if they cannot be killed.
+    pub watchdog: Option<PathBuf>,
+    /// The node's credentials for reaching each master. Without them, any long loss of quorum stops the pods.
+    pub tls: Option<watch::Receiver<client::ClientTls>>,
 }
 
 /// Settings of graceful node shutdown.
@@ -231,6 +244,7 @@ impl KubeletConfig {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: None,
             pod_logs_dir: root_dir.join("logs"),
+            fencing: FencingConfig { state_dir: root_dir.join("fence"), watchdog: None, tls: None },
             container_logs_dir: None,
             prefers_host_layout: false,
             root_dir,

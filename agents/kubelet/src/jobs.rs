@@ -19,7 +19,7 @@ use crate::pod_workers::sync_loop;
 use crate::pod_workers::worker::WorkerContext;
 use crate::stats::Stats;
 use crate::volumes::csi::mounter::CsiVolumes;
-use crate::{cgroups, eviction, node, runtime, shutdown, stats, volumes};
+use crate::{cgroups, eviction, fence, node, runtime, shutdown, stats, volumes};
 
 const CHECK_MASTERS: &str = "check that this node reaches the masters, and run `xebec status`";
 const CHECK_HOST: &str = "check containerd and the file systems of the worker's directory and logs";
@@ -60,7 +60,14 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
         node::status_updater::run(it.node, it.workers.eviction.clone(), it.machine, it.allocatable, task)
             .boxed()
     });
-    spawn(api("node-lease"), |it, task| node::lease::run(it.node, it.heartbeats, task).boxed());
+    spawn(api("node-lease"), |it, task| {
+        node::lease::run(it.node, it.workers.fence.clone(), it.heartbeats, task).boxed()
+    });
+    spawn(api("fence-witnesses"), |it, task| {
+        fence::promises::follow_voters(it.workers.fence.clone(), it.heartbeats, task).boxed()
+    });
+    spawn(api("fence-promises"), |it, _| fence::promises::collect(it.workers.fence.clone()).boxed());
+    spawn(host("fence-deadlines"), |it, _| it.workers.fence.clone().back_up_enforcer().boxed());
     let network =
         Job::new("pod-network", Impact::Degraded, "check the host's links, routes and kernel modules");
     spawn(network, |it, task| node::network::run(it.node.clone(), it.node.nodes.clone(), task).boxed());

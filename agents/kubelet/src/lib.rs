@@ -8,6 +8,7 @@
 //!   running containers without restarting them.
 //! - Each pod has one worker task. Apart from its probes, operations on a pod never run concurrently.
 //! - A Pod object is deleted only after all its containers have stopped, and only with a UID precondition.
+//! - A fenced pod is started only while it has a permit (`fence`).
 //! - Nothing recurses over a pod's files (`tree`) or expands its spec without a limit (`pod::budget`).
 //!
 //! # Out of scope
@@ -19,7 +20,7 @@
 //! - Entry points: `jobs`, `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
 //!   (node status, lease and routes) and `shutdown`.
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
-//! - Node resources: `eviction`, `images`, `volumes`, `stats`, `containerd`, `host_layout`, `cgroups` and
+//! - Node resources: `eviction`, `fence`, `images`, `volumes`, `stats`, `containerd`, `host_layout`, `cgroups` and
 //!   `admission`.
 //! - Foundations: `resize`, `qos`, `context`, `log_links`, `pod`, `cri`, `cni_cache`, `mounts`, `tree`, `backoff`,
 //!   `registries`, `error` and [`config`].
@@ -34,6 +35,7 @@ mod context;
 mod cri;
 mod error;
 mod eviction;
+mod fence;
 mod host_layout;
 mod images;
 mod jobs;
@@ -91,6 +93,7 @@ use crate::volumes::manager::create_dirs;
 pub use config::CgroupDriver;
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig, ShutdownConfig};
 pub use error::KubeletError;
+pub use fence::enforcer::run as run_fence_enforcer;
 pub use mounts::unmount_and_remove;
 pub use policy_enforcer::PolicyEnforcer;
 pub use registries::{Registries, RegistriesError};
@@ -187,7 +190,10 @@ async fn serve(
         node.client.clone(),
         node.events.clone(),
     ));
+    let fence = fence::Fence::load(node.clone(), informers, pods.clone(), machine.boot_id.clone())
+        .map_err(io_error("load the deadlines of fenced pods"))?;
     let workers = Arc::new(WorkerContext {
+        fence,
         node: node.clone(),
         runtime: RuntimeManager::new(node.clone(), csi.clone()),
         admission: FitAdmission::new(node.clone(), registered, admitted.clone()),
@@ -242,5 +248,8 @@ fn limit_concurrency(client: kube::Client) -> kube::Client {
 /// Stops and removes all pods of the kubelet with this `config`, and its managed containerd, mounts and
 /// cgroups. Only the files in the root directory remain. Used by `xebec down`.
 pub async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError> {
+    if let Err(error) = fence::launcher::teardown(&config.fencing).await {
+        tracing::warn!(%error, "failed to stop the fence enforcer");
+    }
     containerd::teardown::teardown(config).await
 }

@@ -107,7 +107,7 @@ struct Entry {
 }
 
 /// Lists all mount points.
-fn points() -> io::Result<Vec<PathBuf>> {
+pub(crate) fn points() -> io::Result<Vec<PathBuf>> {
     Ok(table()?.into_iter().map(|entry| entry.point).collect())
 }
 

@@ -6,10 +6,13 @@
 
 mod attach;
 mod auth;
+mod cadvisor;
 mod channels;
+mod configz;
 pub(crate) mod delegation;
 mod exec;
 mod exec_process;
+mod exposition;
 pub(crate) mod listener;
 mod logs;
 mod metrics;

@@ -12,5 +12,6 @@ pub(crate) mod image;
 pub(crate) mod local_path;
 pub(crate) mod manager;
 pub(crate) mod nested;
+mod nfs;
 pub(crate) mod sub_path;
 mod token;

@@ -125,6 +125,9 @@ pub struct WorkerArgs {
     pub(crate) switches: SwitchArgs,
     #[command(flatten)]
     pub(crate) shutdown: ShutdownArgs,
+    /// Watchdog device, such as /dev/watchdog, that resets this host if its fenced pods cannot be killed in time.
+    #[arg(long, value_name = "DEVICE")]
+    pub(crate) fencing_watchdog: Option<PathBuf>,
     /// ID of this machine at an external cloud provider, such as aws:///eu-west-1a/i-0123.
     #[arg(long, value_name = "ID")]
     pub(crate) provider_id: Option<String>,

@@ -15,4 +15,5 @@ mod server;
 mod shutdown;
 
 pub use flags::WorkerArgs;
+pub use kubelet::run_fence_enforcer;
 pub use server::run;

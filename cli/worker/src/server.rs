@@ -131,6 +131,13 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     let (name, shutdown) = (node_name(args)?, args.shutdown.config()?);
     // Report a mistake before the join token is spent.
     args.registries()?;
+    if let Some(device) = &args.fencing_watchdog {
+        ensure!(
+            device.exists(),
+            "--fencing-watchdog {} does not exist; load its driver, or softdog",
+            device.display()
+        );
+    }
     if saved_name(&args.dir).is_none() {
         check_servers(&args.server)?;
     }
@@ -173,6 +180,8 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         false => Links::open(None)?.link_of(ip).await.ok().map(|(_, subnet)| subnet),
     };
     kubelet_config.shutdown = shutdown.clone();
+    let client_tls = watch::Sender::new(tls(&certificates.client));
+    kubelet_config.fencing.tls = Some(client_tls.subscribe());
     let token_key = watch::Sender::new(None);
     kubelet_config.token_key = token_key.subscribe();
     let proxy_config = proxy_config(args, &name, ip, &response)?;
@@ -209,8 +218,10 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         is_colocated: args.colocated.is_some(),
         health: informers.health(),
     };
-    let client_rotation =
-        rotator.rotate(Purpose::Client, certificates.client, |pem| Ok(connection.set_tls(&tls(pem))?));
+    let client_rotation = rotator.rotate(Purpose::Client, certificates.client, |pem| {
+        client_tls.send_replace(tls(pem));
+        Ok(connection.set_tls(&tls(pem))?)
+    });
     let serving_rotation = rotator.rotate(Purpose::Serving, certificates.serving, |pem| {
         serving.send_replace(pem.to_owned());
         Ok(())
@@ -302,6 +313,8 @@ fn kubelet_config(
     config.cgroup_driver = args.cgroup_driver.unwrap_or(config.cgroup_driver);
     config.single_process_oom_kill = args.single_process_oom_kill;
     config.prefers_host_layout = !args.is_local();
+    config.fencing.state_dir = run_dir(&args.cluster_id).join(name).join("fence");
+    config.fencing.watchdog.clone_from(&args.fencing_watchdog);
     config.pod_logs_dir = logs;
     config.container_logs_dir = Some("/var/log/containers".into());
     (config.node_labels, config.node_taints) = (args.node.labels(), args.node.taints());

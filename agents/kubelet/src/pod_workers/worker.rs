@@ -27,6 +27,7 @@ use crate::backoff::after;
 use crate::context::NodeContext;
 use crate::eviction::EvictionManager;
 use crate::eviction::policy::Victim;
+use crate::fence::Fence;
 use crate::metrics;
 use crate::plan::sync_state::{Failure, PullFailure, SyncState};
 use crate::plan::{self, Op, Plan, Termination};
@@ -92,6 +93,7 @@ pub(crate) struct WorkerContext {
     pub(crate) admission: FitAdmission,
     pub(crate) admitted: Arc<AdmittedPods>,
     pub(crate) eviction: Arc<EvictionManager>,
+    pub(crate) fence: Arc<Fence>,
 }
 
 /// The state of one pod's worker task.
@@ -536,6 +538,14 @@ impl Worker {
             rest = &rest[1..];
             // Cancel a slow step if the pod is deleted. The next sync observes its partial effects.
             let mut watch = self.desired.clone();
+            let is_start = matches!(first, Op::CreateSandbox { .. } | Op::StartContainer { .. });
+            if is_start && !self.shared.fence.allows_start(&desired.pod) {
+                tokio::select! {
+                    () = deletion_requested(&mut watch), if !terminating => {}
+                    () = self.shared.fence.wait_for_permit(&desired.pod) => {}
+                }
+                return StepResult::Progress;
+            }
             let result = tokio::select! {
                 // Check for deletion before starting another step.
                 biased;
@@ -660,6 +670,10 @@ impl Worker {
             },
             Err(failure) => Err(failure),
         };
+        // The permit may have expired during the pull.
+        if !self.shared.fence.allows_start(pod) {
+            return StepResult::Progress;
+        }
         let before = observed.newest(name).zip(find_container(pod, name));
         if before.is_some_and(|(before, spec)| plan::is_outdated(before, &spec)) {
             self.sync_state.restart_backoff.reset(name);

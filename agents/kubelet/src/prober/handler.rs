@@ -9,6 +9,7 @@ use http_body_util::{BodyExt, Limited};
 use transport::tls::{ClientTls, Trust};
 use transport::{Body, BoxError, Connector, Route};
 
+use self::HandlerError::{Failed, Unknown};
 use crate::cri::Cri;
 use crate::pod::budget::Budget;
 use crate::pod::env::expand_all;
@@ -30,9 +31,20 @@ pub(crate) enum Action {
     Sleep(Duration),
 }
 
+/// Why a handler did not succeed, in upstream's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HandlerError {
+    /// It ran, and the container failed it.
+    #[error("{0}")]
+    Failed(String),
+    /// It could not run, as when the runtime is down, which says nothing about the container.
+    #[error("{0}")]
+    Unknown(String),
+}
+
 impl Action {
     /// Resolves the handler of a container's probe. `ip` is the pod IP.
-    pub(crate) fn from_probe(probe: &Probe, container: &Container, ip: &str) -> Result<Action, String> {
+    pub(crate) fn from_probe(probe: &Probe, container: &Container, ip: &str) -> Result<Action, HandlerError> {
         if let Some(exec) = &probe.exec {
             // As upstream, only literal values from the pod spec are expanded.
             let declared = container.env.iter().flatten();
@@ -41,17 +53,18 @@ impl Action {
             let literal_bytes: usize = exec.command.iter().flatten().map(String::len).sum();
             let mut budget = Budget::new("the probe's command", literal_bytes + EXPANSION_BYTES_MAX);
             let command = expand_all(exec.command.as_deref(), &variables, &mut budget);
-            Ok(Action::Exec { command: command.map_err(|error| error.to_string())? })
+            Ok(Action::Exec { command: command.map_err(|error| Unknown(error.to_string()))? })
         } else if let Some(get) = &probe.http_get {
             http(get, container, ip, "kube-probe/1.36")
         } else if let Some(tcp) = &probe.tcp_socket {
             let host = tcp.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| ip.to_owned());
             Ok(Action::Tcp { host, port: port(&tcp.port, container)? })
         } else if let Some(grpc) = &probe.grpc {
-            let port = u16::try_from(grpc.port).map_err(|_| format!("invalid port {}", grpc.port))?;
+            let port =
+                u16::try_from(grpc.port).map_err(|_| Unknown(format!("invalid port {}", grpc.port)))?;
             Ok(Action::Grpc { host: ip.to_owned(), port, service: grpc.service.clone().unwrap_or_default() })
         } else {
-            Err("missing probe handler".to_owned())
+            Err(Unknown("missing probe handler".to_owned()))
         }
     }
 
@@ -60,7 +73,7 @@ impl Action {
         hook: &LifecycleHandler,
         container: &Container,
         ip: &str,
-    ) -> Result<Action, String> {
+    ) -> Result<Action, HandlerError> {
         if let Some(exec) = &hook.exec {
             Ok(Action::Exec { command: exec.command.clone().unwrap_or_default() })
         } else if let Some(get) = &hook.http_get {
@@ -68,23 +81,27 @@ impl Action {
         } else if let Some(sleep) = &hook.sleep {
             Ok(Action::Sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))))
         } else {
-            Err("invalid handler".to_owned())
+            Err(Unknown("invalid handler".to_owned()))
         }
     }
 
     /// Runs the handler as a lifecycle hook, for which any HTTP status is a success. Errors match upstream's.
-    pub(crate) async fn run(&self, cri: &Cri, container_id: &str, limit: Duration) -> Result<(), String> {
-        self.attempt(cri, container_id, limit, true).await?
+    pub(crate) async fn run(
+        &self,
+        cri: &Cri,
+        container_id: &str,
+        limit: Duration,
+    ) -> Result<(), HandlerError> {
+        self.attempt(cri, container_id, limit, true).await
     }
 
-    /// Runs the handler as a probe. The outer error means that the probe could not run, so the result is
-    /// unknown.
+    /// Runs the handler as a probe.
     pub(crate) async fn probe(
         &self,
         cri: &Cri,
         container_id: &str,
         limit: Duration,
-    ) -> Result<Result<(), String>, String> {
+    ) -> Result<(), HandlerError> {
         self.attempt(cri, container_id, limit, false).await
     }
 
@@ -94,29 +111,30 @@ impl Action {
         container_id: &str,
         limit: Duration,
         is_hook: bool,
-    ) -> Result<Result<(), String>, String> {
+    ) -> Result<(), HandlerError> {
         if let Action::Exec { command } = self {
             return match cri.exec(container_id, command.clone(), limit).await {
-                Ok(output) if output.exit_code == 0 => Ok(Ok(())),
+                Ok(output) if output.exit_code == 0 => Ok(()),
                 Ok(output) => {
                     let text: String = output.output.trim_end().chars().take(BODY_BYTES_MAX).collect();
-                    Ok(Err(if is_hook {
+                    Err(Failed(if is_hook {
                         format!("command '{}' exited with {}: {text}", command.join(" "), output.exit_code)
                     } else {
                         text
                     }))
                 }
-                Err(error) if error.code == tonic::Code::DeadlineExceeded => {
-                    Ok(Err(format!("command timed out: {command:?} timed out after {}s", limit.as_secs())))
-                }
-                Err(error) => Err(error.to_string()),
+                Err(error) if error.code == tonic::Code::DeadlineExceeded => Err(Failed(format!(
+                    "command timed out: {command:?} timed out after {}s",
+                    limit.as_secs()
+                ))),
+                Err(error) => Err(Unknown(error.to_string())),
             };
         }
-        Ok(match tokio::time::timeout(limit, self.over_network(is_hook)).await {
+        match tokio::time::timeout(limit, self.over_network(is_hook)).await {
             Ok(result) => result,
             // A sleep that is cut short by the timeout is not a failure.
             Err(_) if matches!(self, Action::Sleep(_)) => Ok(()),
-            Err(_) => Err(match self {
+            Err(_) => Err(Failed(match self {
                 Action::Http { .. } => format!(
                     "Get {:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
                     self.url()
@@ -128,41 +146,43 @@ impl Action {
                     )
                 }
                 _ => format!("dial tcp {}: i/o timeout", self.address()),
-            }),
-        })
+            })),
+        }
     }
 
-    async fn over_network(&self, any_status: bool) -> Result<(), String> {
+    async fn over_network(&self, any_status: bool) -> Result<(), HandlerError> {
         match self {
             Action::Exec { .. } => Ok(()),
             Action::Sleep(time) => {
                 tokio::time::sleep(*time).await;
                 Ok(())
             }
-            Action::Tcp { .. } => {
-                transport::connector::dial(&self.address()).await.map(drop).map_err(|error| error.to_string())
-            }
+            Action::Tcp { .. } => transport::connector::dial(&self.address())
+                .await
+                .map(drop)
+                .map_err(|error| Failed(error.to_string())),
             Action::Http { .. } => self.get_following_redirects(any_status).await,
             Action::Grpc { service, .. } => {
-                health(&self.address(), service).await.map_err(|error| format!("error: {error}"))
+                health(&self.address(), service).await.map_err(|error| Failed(format!("error: {error}")))
             }
         }
     }
 
     /// Sends the HTTP request and follows redirects to the same host.
-    async fn get_following_redirects(&self, any_status: bool) -> Result<(), String> {
+    async fn get_following_redirects(&self, any_status: bool) -> Result<(), HandlerError> {
         let mut at = self.clone();
         for _ in 0..REDIRECTS_MAX {
             let Action::Http { path, tls, headers, .. } = &at else { break };
             let response = get(&at.address(), *tls, path, headers).await;
-            let (status, location) = response.map_err(|error| format!("Get {:?}: {error}", at.url()))?;
+            let (status, location) =
+                response.map_err(|error| Failed(format!("Get {:?}: {error}", at.url())))?;
             match location.and_then(|location| at.redirected(&location)) {
                 Some(next) if (300..400).contains(&status) => at = next,
                 _ if any_status || (200..400).contains(&status) => return Ok(()),
-                _ => return Err(format!("HTTP probe failed with statuscode: {status}")),
+                _ => return Err(Failed(format!("HTTP probe failed with statuscode: {status}"))),
             }
         }
-        Err(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", self.url()))
+        Err(Failed(format!("Get {:?}: stopped after {REDIRECTS_MAX} redirects", self.url())))
     }
 
     /// Returns the request for a redirect target, or `None` if it is invalid or on another host.
@@ -200,7 +220,7 @@ impl Action {
     }
 }
 
-fn http(get: &HTTPGetAction, container: &Container, ip: &str, agent: &str) -> Result<Action, String> {
+fn http(get: &HTTPGetAction, container: &Container, ip: &str, agent: &str) -> Result<Action, HandlerError> {
     let path = get.path.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| "/".to_owned());
     let mut headers: Vec<(String, String)> =
         get.http_headers.iter().flatten().map(|header| (header.name.clone(), header.value.clone())).collect();
@@ -217,22 +237,22 @@ fn http(get: &HTTPGetAction, container: &Container, ip: &str, agent: &str) -> Re
 }
 
 /// Resolves a port number or a named container port.
-fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
+fn port(port: &IntOrString, container: &Container) -> Result<u16, HandlerError> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
             match container.ports.iter().flatten().find(|p| p.name.as_ref() == Some(name)) {
                 Some(port) => port.container_port,
-                None => name
-                    .parse()
-                    .map_err(|_| format!("couldn't find port: {name} in container {}", container.name))?,
+                None => name.parse().map_err(|_| {
+                    Unknown(format!("couldn't find port: {name} in container {}", container.name))
+                })?,
             }
         }
     };
     u16::try_from(number)
         .ok()
         .filter(|port| *port > 0)
-        .ok_or_else(|| format!("invalid port number: {number}"))
+        .ok_or_else(|| Unknown(format!("invalid port number: {number}")))
 }
 
 /// Sends a GET request and returns the status code and the `Location` header.
@@ -266,12 +286,11 @@ async fn get(
 
 /// Calls `grpc.health.v1.Health/Check`. The request is a string and the response an enum, each in field 1,
 /// which matches prost's encoding of a bare `String` and `u32`.
-async fn health(address: &str, service: &str) -> Result<(), String> {
-    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| error.to_string())?;
-    let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+async fn health(address: &str, service: &str) -> Result<(), BoxError> {
+    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))?;
+    let channel = endpoint.connect().await?;
     let mut client = tonic::client::Grpc::new(channel);
-    client.ready().await.map_err(|error| error.to_string())?;
+    client.ready().await?;
     let codec = tonic_prost::ProstCodec::<String, u32>::default();
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let response = client
@@ -280,8 +299,8 @@ async fn health(address: &str, service: &str) -> Result<(), String> {
         .map_err(|status| format!("health rpc probe failed: {}", status.message()))?;
     match response.into_inner() {
         1 => Ok(()),
-        2 => Err("service unhealthy (responded with \"NOT_SERVING\")".to_owned()),
-        other => Err(format!("service unhealthy (responded with status {other})")),
+        2 => Err("service unhealthy (responded with \"NOT_SERVING\")".into()),
+        other => Err(format!("service unhealthy (responded with status {other})").into()),
     }
 }
 
@@ -321,7 +340,7 @@ mod tests {
         };
         let (served, probed) = tokio::join!(respond_not_found(), get.probe(&cri, "c", LIMIT));
         served?;
-        assert_eq!(probed, Ok(Err("HTTP probe failed with statuscode: 404".to_owned())));
+        assert_eq!(probed, Err(Failed("HTTP probe failed with statuscode: 404".to_owned())));
         let (served, hooked) = tokio::join!(respond_not_found(), get.run(&cri, "c", LIMIT));
         served?;
         assert_eq!(hooked, Ok(()));
@@ -333,7 +352,7 @@ mod tests {
     #[tokio::test]
     async fn unreachable_runtime_is_a_probe_error_not_a_failure() {
         let exec = Action::Exec { command: vec!["true".to_owned()] };
-        assert!(exec.probe(&Cri::unreachable(), "c", LIMIT).await.is_err());
+        assert!(matches!(exec.probe(&Cri::unreachable(), "c", LIMIT).await, Err(Unknown(_))));
     }
 
     #[test]

@@ -13,7 +13,8 @@ use tokio::time::MissedTickBehavior;
 
 use crate::backoff::after;
 use crate::cri::Cri;
-use crate::prober::handler::Action;
+use crate::prober::attempts::Attempts;
+use crate::prober::handler::{Action, HandlerError};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ProbeKind {
@@ -85,7 +86,7 @@ pub(crate) struct Target {
     pub(crate) container_id: String,
     pub(crate) kind: ProbeKind,
     pub(crate) probe: Probe,
-    pub(crate) action: Result<Action, String>,
+    pub(crate) action: Result<Action, HandlerError>,
     pub(crate) started_at: Option<Timestamp>,
     /// Initial verdict.
     pub(crate) verdict: Option<bool>,
@@ -165,6 +166,7 @@ fn seconds(value: Option<i32>, default: u64) -> Duration {
 async fn repeat(cri: Cri, target: Target, delay: Duration, results: mpsc::Sender<ProbeResult>) {
     let Target { container_id, kind, probe, action, verdict, .. } = target;
     let mut counter = ThresholdCounter::new(&probe, verdict);
+    let attempts = Attempts((container_id.clone(), kind.name()));
     let limit = seconds(probe.timeout_seconds, 1);
     tokio::time::sleep(delay).await;
     // A slow response must not delay the next attempt.
@@ -176,12 +178,17 @@ async fn repeat(cri: Cri, target: Target, delay: Duration, results: mpsc::Sender
             Ok(action) => action.probe(&cri, &container_id, limit).await,
             Err(error) => Err(error.clone()),
         };
+        attempts.count(match result {
+            Ok(()) => "successful",
+            Err(HandlerError::Failed(_)) => "failed",
+            Err(HandlerError::Unknown(_)) => "unknown",
+        });
         let (verdict, failure) = match result {
-            Ok(Ok(())) => (counter.count(true), None),
-            Ok(Err(output)) => (counter.count(false), Some(format!("failed: {output}"))),
-            // The probe could not run, for example because the runtime is down. That is not a container
-            // failure.
-            Err(error) => (None, Some(format!("errored and resulted in unknown state: {error}"))),
+            Ok(()) => (counter.count(true), None),
+            Err(HandlerError::Failed(output)) => (counter.count(false), Some(format!("failed: {output}"))),
+            Err(HandlerError::Unknown(error)) => {
+                (None, Some(format!("errored and resulted in unknown state: {error}")))
+            }
         };
         if verdict.is_some() || failure.is_some() {
             let probe_result = ProbeResult { container_id: container_id.clone(), kind, verdict, failure };
@@ -204,7 +211,7 @@ mod tests {
 
     /// Runs a liveness probe with a 10 s period for 35 s. Returns the verdict and the number of failed
     /// attempts.
-    async fn verdict(action: Result<Action, String>) -> (Option<bool>, usize) {
+    async fn verdict(action: Result<Action, HandlerError>) -> (Option<bool>, usize) {
         let probe = Probe { timeout_seconds: Some(10), ..Probe::default() };
         let (container_id, kind) = ("c".to_owned(), ProbeKind::Liveness);
         let target = Target { container_id, kind, probe, action, started_at: None, verdict: Some(true) };
@@ -226,7 +233,11 @@ mod tests {
         let (host, port) = ("127.0.0.1".to_owned(), silent.local_addr()?.port());
         let get = Action::Http { host, port, path: "/".to_owned(), tls: false, headers: Vec::new() };
         assert_eq!(verdict(Ok(get)).await, (Some(false), 3), "fails within three periods");
-        assert_eq!(verdict(Err("no such port".to_owned())).await, (None, 4), "errors yield no verdict");
+        assert_eq!(
+            verdict(Err(HandlerError::Unknown("no such port".to_owned()))).await,
+            (None, 4),
+            "errors yield no verdict"
+        );
         Ok(())
     }
 
@@ -238,7 +249,7 @@ mod tests {
                 container_id: format!("container-{number}"),
                 kind: ProbeKind::Liveness,
                 probe: Probe::default(),
-                action: Err(String::new()),
+                action: Ok(Action::Sleep(Duration::ZERO)),
                 started_at: Some(at(started)),
                 verdict: None,
             };

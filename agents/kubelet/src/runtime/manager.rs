@@ -237,7 +237,7 @@ impl RuntimeManager {
                 tracing::warn!(%error, %pod, container = name, "postStart hook failed");
                 // Hook output may be sensitive, and events are more widely readable than pods and logs.
                 self.node.events.warning(object_ref, "FailedPostStartHook", "PostStartHook failed");
-                return Err(StartFailure::HookFailed { id, error });
+                return Err(StartFailure::HookFailed { id, error: error.to_string() });
             }
         }
         Ok(())
@@ -523,8 +523,13 @@ impl RuntimeManager {
             volumes.any(|volume| volume.name == name && has_content(volume))
         };
         let generated = spec.volume_mounts.iter().flatten().filter(|mount| is_generated(&mount.name));
-        let generated: Vec<&str> = generated.map(|mount| mount.mount_path.as_str()).collect();
-        nested::create_mount_points(&mounts, &generated)?;
+        let generated: Vec<String> = generated.map(|mount| mount.mount_path.clone()).collect();
+        // This looks at the mounted volumes, so it can hang too.
+        let create = move || {
+            let generated: Vec<&str> = generated.iter().map(String::as_str).collect();
+            nested::create_mount_points(&mounts, &generated).map(|()| mounts)
+        };
+        let mounts = tokio::task::spawn_blocking(create).await.map_err(std::io::Error::from)??;
         Ok((mounts, sub_paths))
     }
 }

@@ -11,9 +11,11 @@ use hyper::body::Incoming;
 use serde_json::json;
 
 use crate::server::auth::Caller;
+use crate::server::cadvisor::container_metrics;
+use crate::server::configz::configz;
 use crate::server::delegation::Access;
 use crate::server::query::Query;
-use crate::server::resource_metrics::{container_metrics, resource_metrics};
+use crate::server::resource_metrics::resource_metrics;
 use crate::server::response::{Body, HttpError, json_body, text};
 use crate::server::state::Server;
 use crate::server::{attach, exec, logs, metrics, port_forward, summary, tunnel};
@@ -56,7 +58,10 @@ async fn route(
         Endpoint::Tunnel => tunnel::handle(server, request).await,
         Endpoint::Pods => Ok(pods(server)),
         Endpoint::Metrics => Ok(text(StatusCode::OK, metrics::render(server))),
-        Endpoint::ContainerMetrics => Ok(text(StatusCode::OK, container_metrics(server))),
+        Endpoint::ContainerMetrics => Ok(text(StatusCode::OK, container_metrics(server).await?)),
+        Endpoint::ProbeMetrics => Ok(text(StatusCode::OK, metrics::probes(server))),
+        Endpoint::Slis => Ok(text(StatusCode::OK, metrics::slis(server))),
+        Endpoint::Config => Ok(json_body(&configz(&server.node.config))),
         Endpoint::ResourceMetrics => Ok(text(StatusCode::OK, resource_metrics(server))),
         Endpoint::Summary => Ok(json_body(&summary::summary(server))),
         Endpoint::Logs { namespace, name, container } => {
@@ -84,6 +89,9 @@ enum Endpoint<'a> {
     Pods,
     Metrics,
     ContainerMetrics,
+    ProbeMetrics,
+    Slis,
+    Config,
     ResourceMetrics,
     Summary,
     Tunnel,
@@ -100,6 +108,9 @@ impl<'a> Endpoint<'a> {
             ["pods"] => Endpoint::Pods,
             ["metrics"] => Endpoint::Metrics,
             ["metrics", "cadvisor"] => Endpoint::ContainerMetrics,
+            ["metrics", "probes"] => Endpoint::ProbeMetrics,
+            ["metrics", "slis"] => Endpoint::Slis,
+            ["configz"] => Endpoint::Config,
             ["metrics", "resource"] => Endpoint::ResourceMetrics,
             ["stats", "summary"] => Endpoint::Summary,
             ["containerLogs", namespace, name, container] => Endpoint::Logs { namespace, name, container },
@@ -140,6 +151,7 @@ fn access(endpoint: Option<&Endpoint<'_>>, path: &[&str]) -> Access {
         }
         ["healthz"] => &["healthz", "proxy"],
         ["pods"] => &["pods", "proxy"],
+        ["configz"] => &["configz", "proxy"],
         ["metrics", ..] => &["metrics"],
         ["stats", ..] => &["stats"],
         _ => &["proxy"],

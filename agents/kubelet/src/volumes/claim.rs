@@ -1,4 +1,4 @@
-//! Resolves a PersistentVolumeClaim to a host path, a block device or a CSI volume. These are pure functions, with the
+//! Resolves a PersistentVolumeClaim to the storage behind it. These are pure functions, with the
 //! messages of upstream's volume manager.
 
 use std::path::PathBuf;
@@ -12,6 +12,7 @@ use client::volume_claims::{LOCAL_PATH, PROVISIONED_BY, is_owned_by_pod};
 use crate::volumes::csi::source::Source;
 use crate::volumes::error::ClaimError;
 use crate::volumes::host_path::DIR_MODE;
+use crate::volumes::nfs::Export;
 
 /// The storage that backs a claim on this node.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,6 +25,8 @@ pub(crate) enum Backing {
     Device(PathBuf),
     /// A volume of a CSI driver.
     Csi(Box<Source>),
+    /// An export of an NFS server.
+    Nfs(Export),
 }
 
 /// Returns the name of the PersistentVolume that a claim is bound to, if the pod may use it.
@@ -77,6 +80,11 @@ pub(crate) fn backing(
         Ok(Backing::HostPath(source.clone(), if is_provisioned { 0o777 } else { DIR_MODE }))
     } else if let Some(source) = &spec.local {
         Ok(Backing::Local(PathBuf::from(&source.path)))
+    } else if let Some(source) = &spec.nfs {
+        Ok(Backing::Nfs(Export {
+            source: source.clone(),
+            options: spec.mount_options.clone().unwrap_or_default(),
+        }))
     } else {
         Err(ClaimError::NoPlugin(name.to_owned()))
     }
@@ -151,8 +159,6 @@ mod tests {
         assert_eq!(backing(&block, &claim(json!({}))), Ok(Backing::Device("/dev/sdb".into())));
         let other = claim(json!({ "metadata": { "uid": "u-other" } }));
         assert!(backing(&local, &other).is_err());
-        assert!(
-            backing(&volume(json!({ "nfs": { "path": "/", "server": "s" } })), &claim(json!({}))).is_err()
-        );
+        assert!(backing(&volume(json!({ "fc": { "lun": 0 } })), &claim(json!({}))).is_err());
     }
 }

@@ -8,6 +8,7 @@ use client::kube;
 use crate::cri::CriError;
 use crate::pod::error::ResolveError;
 use crate::volumes::csi::error::CsiError;
+use crate::volumes::nfs::NfsError;
 use crate::volumes::token::TokenError;
 
 /// The failure of one of a pod's volumes.
@@ -41,7 +42,7 @@ pub(crate) enum ClaimError {
     MissingField { field: &'static str, volume: String },
     #[error("expected pvcUID \"{expected}\" but the claimRef of {volume} is of UID \"{found}\"")]
     OtherClaim { volume: String, expected: String, found: String },
-    #[error("no volume plugin matched for volume {0}: only csi, hostPath and local are supported")]
+    #[error("no volume plugin matched for volume {0}: only csi, hostPath, local and nfs are supported")]
     NoPlugin(String),
 }
 
@@ -79,6 +80,8 @@ pub(crate) enum SetUpError {
     Token(#[from] TokenError),
     #[error(transparent)]
     Csi(Box<CsiError>),
+    #[error(transparent)]
+    Nfs(#[from] NfsError),
     #[error(transparent)]
     Runtime(#[from] CriError),
     #[error(transparent)]

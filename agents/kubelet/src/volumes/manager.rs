@@ -35,6 +35,7 @@ use crate::volumes::csi::registration::REGISTRY_DIR;
 use crate::volumes::csi::source::Source;
 use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
+use crate::volumes::nfs::{self, Export};
 use crate::volumes::token::TokenManager;
 use crate::volumes::{empty_dir, fs_group, sub_path};
 
@@ -89,7 +90,7 @@ impl VolumeManager {
         VolumeManager { root_dir: root_dir.to_owned(), tokens, client, csi, resolved: Mutex::default() }
     }
 
-    /// Sets up a pod's claims and CSI volumes, which can take minutes. Idempotent.
+    /// Sets up a pod's claims, CSI and NFS volumes, which can take minutes. Idempotent.
     pub(crate) async fn set_up_external(&self, pod: &Pod) -> Result<(), VolumeError> {
         for volume in volumes(pod).filter(|volume| is_external(volume)) {
             self.mount(pod, volume).await?;
@@ -165,7 +166,7 @@ impl VolumeManager {
         Ok(locations)
     }
 
-    /// Prepares a claim or an inline CSI volume for the pod.
+    /// Prepares a claim or an inline CSI or NFS volume for the pod.
     async fn mount(&self, pod: &Pod, volume: &Volume) -> Result<VolumeLocation, VolumeError> {
         let unresolved =
             |error| VolumeError::Unresolved { volume: volume.name.clone(), source: Box::new(error) };
@@ -193,6 +194,17 @@ impl VolumeManager {
                 }
                 (path, true)
             }
+            // As upstream, fsGroup is not applied: the server decides who owns its files.
+            Backing::Nfs(export) => {
+                read_only |= export.source.read_only == Some(true);
+                let dir = self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()).join(nfs::PLUGIN_DIR);
+                // An inline volume may have the name of a PersistentVolume that the pod uses too.
+                let is_taken = volumes(pod).any(|other| other.nfs.is_some() && other.name == name);
+                let point =
+                    if is_taken && volume.nfs.is_none() { format!("pv~{name}") } else { name.clone() };
+                Box::pin(export.mount(&dir, &point)).await.map_err(|error| failed(error.into()))?;
+                (dir.join(point), false)
+            }
             Backing::Csi(source) => {
                 read_only |= source.read_only;
                 let path = Box::pin(self.csi.set_up(pod, &source, &self.tokens)).await;
@@ -204,8 +216,12 @@ impl VolumeManager {
         Ok(location)
     }
 
-    /// Returns the name and the backing storage of an inline CSI volume, or of the PersistentVolume bound to a claim.
+    /// Returns the name and the backing storage of an inline volume, or of the PersistentVolume bound to a claim.
     async fn resolve(&self, pod: &Pod, volume: &Volume) -> Result<(String, Backing), ClaimError> {
+        if let Some(source) = &volume.nfs {
+            let export = Export { source: source.clone(), options: Vec::new() };
+            return Ok((volume.name.clone(), Backing::Nfs(export)));
+        }
         if let Some(source) = &volume.csi {
             return Ok((
                 volume.name.clone(),
@@ -240,7 +256,13 @@ impl VolumeManager {
     pub(crate) async fn release(&self, uid: &str) -> io::Result<()> {
         self.tokens.forget(uid);
         self.resolved.lock().retain(|(of, _), _| of != uid);
-        sub_path::unmount_all(&self.sub_paths_dir(uid))?;
+        let sub_paths = self.sub_paths_dir(uid);
+        let exports = self.pod_dir(uid).join(nfs::PLUGIN_DIR);
+        blocking(move || {
+            sub_path::unmount_all(&sub_paths)?;
+            nfs::tear_down(&exports)
+        })
+        .await?;
         self.csi.tear_down(uid).await.map_err(io::Error::other)?;
         unmount_and_remove(self.pod_dir(uid).join("volumes")).await
     }
@@ -439,9 +461,12 @@ fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
 }
 
-/// Returns whether a volume's storage is described by a claim or provided by a CSI driver.
+/// Returns whether a volume's storage is described by a claim, or provided by a CSI driver or an NFS server.
 fn is_external(volume: &Volume) -> bool {
-    volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
+    volume.persistent_volume_claim.is_some()
+        || volume.ephemeral.is_some()
+        || volume.csi.is_some()
+        || volume.nfs.is_some()
 }
 
 pub(crate) fn has_content(volume: &Volume) -> bool {

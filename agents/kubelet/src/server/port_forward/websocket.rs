@@ -2,7 +2,8 @@
 //! is `portforward/websocket.go` in the CRI streaming server.
 //!
 //! The request lists the ports. Port number `i` has the data channel `2i` and the error channel `2i + 1`, and the
-//! first message on each is the port in little-endian order.
+//! first message on each is the port in little-endian order. Beyond upstream, which ignores it, a client may end its
+//! half of a connection with the close message of `v5.channel.k8s.io`.
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -57,7 +58,7 @@ pub(super) async fn serve<S, C, F>(
         send(channel, &port.to_le_bytes()).await;
         send(channel + 1, &port.to_le_bytes()).await;
         let (input, mut chunks) = mpsc::channel::<Bytes>(1);
-        inputs.push(input);
+        inputs.push(Some(input));
         let connection = dial(port);
         forwards.push(async move {
             let (mut from, mut to) = match connection.await {
@@ -73,6 +74,7 @@ pub(super) async fn serve<S, C, F>(
                 {}
                 // The pod may still be responding.
                 chunks.close();
+                let _ = to.shutdown().await;
                 std::future::pending::<()>().await;
             };
             let download = async {
@@ -95,8 +97,13 @@ pub(super) async fn serve<S, C, F>(
                 _ => continue,
             };
             let Some(data) = framing.decode(data) else { return };
+            if let [u8::MAX, channel] = data[..]
+                && let Some(input) = inputs.get_mut(usize::from(channel / 2))
+            {
+                *input = None;
+            }
             let channel = data.first().filter(|channel| **channel % 2 == 0);
-            if let Some(input) = channel.and_then(|channel| inputs.get(usize::from(channel / 2))) {
+            if let Some(Some(input)) = channel.and_then(|channel| inputs.get(usize::from(channel / 2))) {
                 // Data for a closed connection is dropped.
                 let _ = input.send(data.slice(1..)).await;
             }

@@ -1,0 +1,78 @@
+//! Starts and stops the enforcer. It is not a supervised process, because it must outlive the worker.
+
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use std::{fs, io};
+
+use component_base::process::{Child, KILL_TIMEOUT, Launch, Pid};
+use nix::sys::signal::{Signal, kill};
+use tokio::time::{Instant, sleep};
+
+use super::files::{Heartbeat, Orders};
+use crate::config::FencingConfig;
+
+/// The time for which a renewal waits for the enforcer before it goes ahead and lists no pods.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The age of its heartbeat at which an enforcer is replaced. It has missed 25 passes by then.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// Adds little to the start of a pod.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Succeeds once an enforcer follows the orders that were written by `ordered_at`. Starts one if necessary.
+pub(super) async fn ensure_running(config: &FencingConfig, ordered_at: Duration) -> io::Result<()> {
+    let dir = &config.state_dir;
+    let log = dir.join("enforcer.log");
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let mut has_started = false;
+    while Instant::now() < deadline {
+        let now = fencing::now();
+        match running(dir)? {
+            Some(heartbeat) if now > heartbeat.read_at + STALLED_AFTER => {
+                // It fails only if the process has just exited.
+                let _ = kill(Pid::from_raw(heartbeat.pid), Signal::SIGKILL);
+            }
+            Some(heartbeat) if heartbeat.read_at < ordered_at => {}
+            Some(Heartbeat { problem: Some(problem), .. }) => return Err(io::Error::other(problem)),
+            Some(_) => return Ok(()),
+            None if has_started => {}
+            None => {
+                // This path works even while an upgrade replaces the file.
+                let mut command = Command::new("/proc/self/exe");
+                command.arg0("xebec").arg("fence-enforcer").arg(dir).stdin(Stdio::null());
+                let child = Child::spawn(Launch { command, log: Some(log.clone()), pid_file: None }).await?;
+                tracing::info!(pid = %child.pid(), "started fence enforcer");
+                has_started = true;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(io::Error::other(format!("the fence enforcer does not respond; see {}", log.display())))
+}
+
+/// Makes the enforcer kill its pods and exit, and removes its directory.
+pub(crate) async fn teardown(config: &FencingConfig) -> io::Result<()> {
+    let dir = &config.state_dir;
+    if !dir.exists() {
+        return Ok(());
+    }
+    Orders::revoke(dir)?;
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    while running(dir)?.is_some() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    fs::remove_dir_all(dir)?;
+    // The parent is empty unless it also has the state of a managed containerd.
+    let _ = dir.parent().map(fs::remove_dir);
+    Ok(())
+}
+
+/// Returns the last heartbeat if its process still exists.
+fn running(dir: &Path) -> io::Result<Option<Heartbeat>> {
+    let Some(heartbeat) = Heartbeat::read(dir)? else { return Ok(None) };
+    let Ok(command) = fs::read(format!("/proc/{}/cmdline", heartbeat.pid)) else { return Ok(None) };
+    let is_enforcer = command.split(|byte| *byte == 0).nth(2) == Some(dir.as_os_str().as_bytes());
+    Ok(is_enforcer.then_some(heartbeat))
+}
