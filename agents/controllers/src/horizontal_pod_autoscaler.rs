@@ -1,33 +1,28 @@
-//! HorizontalPodAutoscaler (HPA) controller: scales a workload to match its resource metrics. The upstream
+//! HorizontalPodAutoscaler (HPA) controller: scales a workload to match its metrics. The upstream
 //! counterpart is `pkg/controller/podautoscaler`.
 //!
-//! [`replica_calculator`] computes a replica count from the metrics, [`behavior`] stabilizes and rate-limits
-//! it, and [`plan`] applies it.
-//!
-//! # Not supported
-//! Custom and external metrics. Those metrics APIs cannot be registered
-//! yet, so such autoscalers report the same errors as upstream does without them.
+//! [`metrics_client`] says what to fetch, `metrics` computes a replica count from each response, [`behavior`]
+//! stabilizes and rate-limits the largest, and [`plan`] applies it.
 
 pub mod behavior;
-mod custom_metrics;
+mod metrics;
+pub mod metrics_client;
 pub mod replica_calculator;
 mod scale;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::informer::Kind;
 use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use client::k8s_openapi::api::autoscaling::v2::{
-    HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus, MetricSpec,
-    MetricTarget,
+    HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerStatus,
 };
 use client::k8s_openapi::api::core::v1::{Pod, ReplicationController};
-use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
-use client::quantity;
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -42,8 +37,8 @@ use crate::framework::resource_monitors::ResourceMonitors;
 use crate::util::lookup;
 use crate::util::stored_form::equivalent;
 use behavior::History;
-use custom_metrics::MetricError;
-use replica_calculator::{CalculatorInput, MetricGoal, Proposal, propose, samples};
+use metrics::{Evaluation, MetricError, MetricResult};
+use metrics_client::{FetchError, Fetched, METRICS_MAX, MetricsClient};
 
 /// The sync period of each autoscaler.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
@@ -65,8 +60,8 @@ pub struct HorizontalPodAutoscalerController {
 /// The in-memory state of one autoscaler.
 #[derive(Clone, Debug, Default)]
 struct HpaState {
-    /// The pod metrics fetched for the next sync.
-    metrics: Option<Result<Arc<Value>, String>>,
+    /// What has been fetched from the metrics APIs for the next sync, by path.
+    responses: BTreeMap<String, Fetched>,
     /// The last Scale of a target that has no informer, and whether it was fetched for the next sync.
     scale: Option<Arc<Value>>,
     is_scale_fresh: bool,
@@ -136,9 +131,30 @@ impl HorizontalPodAutoscalerController {
         let resource = self.monitors.resource_of(group, &target.kind)?;
         Some(Target::new(resource.api_version(), resource.plural, namespace, target.name.clone()))
     }
-}
 
-impl HorizontalPodAutoscalerController {
+    /// Returns the response for each of an autoscaler's metrics.
+    fn metrics(
+        &self,
+        autoscaler: &HorizontalPodAutoscaler,
+        scaled: &ScaleTarget,
+        state: &HpaState,
+    ) -> Vec<Fetched> {
+        let client = MetricsClient {
+            namespace: autoscaler.metadata.namespace.as_deref().unwrap_or_default(),
+            pods: &scaled.selector,
+            responses: &state.responses,
+            resource_of: &|group, kind| self.monitors.resource_of(group, kind),
+        };
+        autoscaler
+            .spec
+            .metrics
+            .iter()
+            .flatten()
+            .take(METRICS_MAX)
+            .map(|metric| client.values(metric))
+            .collect()
+    }
+
     /// Returns the names of all autoscalers whose targets select any of `pods`.
     fn competitors(&self, namespace: &str, pods: &[Arc<Pod>]) -> Vec<String> {
         let mut names = Vec::new();
@@ -207,15 +223,15 @@ impl Controller for HorizontalPodAutoscalerController {
             let path = scale::path(&target);
             return Plan { actions: vec![Action::Read { path }], requeue_after: Some(IMMEDIATELY) };
         }
-        let metrics = match state.metrics.take() {
-            Some(metrics) => metrics,
-            None if reads_metrics(&autoscaler) => {
-                let path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{}/pods", key.namespace);
-                return Plan { actions: vec![Action::Read { path }], requeue_after: Some(IMMEDIATELY) };
-            }
-            None => Err(String::new()),
-        };
         let scaled = self.scaled(&key.namespace, &autoscaler);
+        let metrics =
+            scaled.as_ref().map_or_else(Vec::new, |scaled| self.metrics(&autoscaler, scaled, &state));
+        let reads = pending_reads(&metrics);
+        // An autoscaler whose metrics change between all syncs must not collect responses for ever.
+        if !reads.is_empty() && state.responses.len() <= METRICS_MAX {
+            return Plan { actions: reads, requeue_after: Some(IMMEDIATELY) };
+        }
+        state.responses.clear();
         let labels = scaled.as_ref().and_then(|scaled| scaled.selector.match_labels.as_ref());
         let mut pods = lookup::with_labels(&self.pods, &key.namespace, labels);
         pods.retain(|pod| selects(scaled.as_ref().map(|scaled| &scaled.selector), pod.as_ref()));
@@ -236,14 +252,14 @@ impl Controller for HorizontalPodAutoscalerController {
             (Action::Read { path }, Ok(result)) => {
                 let read = match result {
                     Response::Object(list) => Ok(Arc::new(list.clone())),
-                    Response::ReadFailed(cause) => Err(cause.clone()),
+                    Response::ReadFailed(cause) => Err(FetchError::Request(cause.clone())),
                     _ => return None,
                 };
                 let mut state = self.states.get(key).unwrap_or_default();
                 if path.ends_with("/scale") {
                     (state.scale, state.is_scale_fresh) = (read.ok(), true);
                 } else {
-                    state.metrics = Some(read);
+                    state.responses.insert(path.clone(), read);
                 }
                 self.states.set(key, Some(state));
                 None
@@ -258,9 +274,15 @@ impl Controller for HorizontalPodAutoscalerController {
     }
 }
 
-fn reads_metrics(autoscaler: &HorizontalPodAutoscaler) -> bool {
-    let mut metrics = autoscaler.spec.metrics.iter().flatten();
-    metrics.any(|metric| metric.resource.is_some() || metric.container_resource.is_some())
+/// Returns the requests that metrics are waiting for. Several may need the same one.
+fn pending_reads(metrics: &[Fetched]) -> Vec<Action> {
+    let mut paths = BTreeSet::new();
+    for fetched in metrics {
+        if let Err(FetchError::Pending(path)) = fetched {
+            paths.insert(path.clone());
+        }
+    }
+    paths.into_iter().map(|path| Action::Read { path }).collect()
 }
 
 /// The workload that an autoscaler scales.
@@ -285,8 +307,8 @@ pub struct View<'a> {
     pub pods: Vec<Arc<Pod>>,
     /// The names of all autoscalers whose targets select any of these pods.
     pub competitors: Vec<String>,
-    /// The namespace's PodMetricsList, or the error from fetching it.
-    pub metrics: Result<Arc<Value>, String>,
+    /// The responses for the entries of `spec.metrics`, in their order.
+    pub metrics: Vec<Fetched>,
     /// The current time.
     pub now: Timestamp,
 }
@@ -345,13 +367,6 @@ struct HpaSync<'a> {
     actions: Vec<Action>,
 }
 
-/// The result of evaluating one metric.
-struct MetricResult {
-    proposal: Proposal,
-    name: String,
-    current: Value,
-}
-
 impl HpaSync<'_> {
     fn condition(&mut self, type_: &str, status: &str, reason: &str, message: String) {
         let conditions = self.status.conditions.get_or_insert_default();
@@ -382,11 +397,19 @@ impl HpaSync<'_> {
         let mut first_error: Option<MetricError> = None;
         let mut invalid = 0;
         let mut currents = Vec::new();
-        for metric in &metrics {
-            match self.read(metric, scaled) {
+        for (index, metric) in metrics.iter().enumerate().take(METRICS_MAX + 1) {
+            let evaluation = Evaluation {
+                namespace: self.view.autoscaler.metadata.namespace.as_deref().unwrap_or_default(),
+                current: scaled.replicas,
+                pods: &self.view.pods,
+                tolerance: behavior::tolerance(spec.behavior.as_ref()),
+                fetched: self.view.metrics.get(index).unwrap_or(&Err(FetchError::TooMany)),
+                now: self.view.now,
+            };
+            match evaluation.of(metric) {
                 Ok(reading) => {
                     currents.push(reading.current.clone());
-                    if best.as_ref().is_none_or(|best| best.proposal.replicas < reading.proposal.replicas) {
+                    if best.as_ref().is_none_or(|best| best.replicas < reading.replicas) {
                         best = Some(reading);
                     }
                 }
@@ -404,7 +427,7 @@ impl HpaSync<'_> {
         self.status.current_metrics = serde_json::from_str(&json!(currents).to_string()).ok();
         let current = scaled.replicas;
         // Scaling down is unsafe while some metrics are unavailable.
-        let is_safe = |best: &MetricResult| invalid == 0 || best.proposal.replicas >= current;
+        let is_safe = |best: &MetricResult| invalid == 0 || best.replicas >= current;
         let Some(best) = best.filter(is_safe) else {
             let cause = first_error?;
             let text = format!("the HPA was unable to compute the replica count: {}", cause.message);
@@ -421,7 +444,7 @@ impl HpaSync<'_> {
         let message =
             format!("the HPA was able to successfully calculate a replica count from {}", best.name);
         self.condition("ScalingActive", "True", "ValidMetricFound", message);
-        let limited = behavior::limit(spec, history, current, best.proposal.replicas, self.view.now);
+        let limited = behavior::limit(spec, history, current, best.replicas, self.view.now);
         self.condition("AbleToScale", "True", limited.stabilized.0, limited.stabilized.1.to_owned());
         let (status, reason, message) = limited.limit;
         self.condition("ScalingLimited", status, reason, message.to_owned());
@@ -450,68 +473,6 @@ impl HpaSync<'_> {
         self.condition("ScalingActive", "False", "AmbiguousSelector", message);
     }
 
-    fn read(&self, metric: &MetricSpec, scaled: &ScaleTarget) -> Result<MetricResult, MetricError> {
-        let (resource, container, target) = match (&metric.resource, &metric.container_resource) {
-            (Some(source), _) => (source.name.as_str(), None, &source.target),
-            (None, Some(source)) => (source.name.as_str(), Some(source.container.as_str()), &source.target),
-            (None, None) => return Err(custom_metrics::unavailable(metric, &self.view.autoscaler.metadata)),
-        };
-        let reason =
-            if container.is_some() { "FailedGetContainerResourceMetric" } else { "FailedGetResourceMetric" };
-        let operation = match container {
-            None => format!("failed to get {resource} resource metric value"),
-            Some(_) => format!("failed to get {resource} container metric value"),
-        };
-        let goal = goal(target).ok_or_else(|| MetricError {
-            reason,
-            operation: operation.clone(),
-            message: format!(
-                "invalid resource metric source: neither an average utilization target nor an average value target \
-                 was set for {resource}"
-            ),
-        })?;
-        let kind = if matches!(goal, MetricGoal::Utilization(_)) { "utilization" } else { "usage" };
-        let metric_error = |cause: String| MetricError {
-            reason,
-            operation: operation.clone(),
-            message: format!("failed to get {resource} {kind}: {cause}"),
-        };
-        let list = self.view.metrics.as_ref().map_err(|cause| {
-            metric_error(format!(
-                "unable to get metrics for resource {resource}: unable to fetch metrics from resource metrics API: {cause}"
-            ))
-        })?;
-        let proposal = propose(&CalculatorInput {
-            current: scaled.replicas,
-            resource,
-            container,
-            goal,
-            tolerance: behavior::tolerance(self.view.autoscaler.spec.behavior.as_ref()),
-            pods: &self.view.pods,
-            samples: samples(list, resource, container),
-            now: self.view.now,
-        })
-        .map_err(|error| metric_error(error.to_string()))?;
-        let average = format_quantity(resource, proposal.average);
-        let current = json!({"averageUtilization": proposal.utilization, "averageValue": average});
-        let name = match (container, proposal.utilization) {
-            (Some(container), Some(_)) => {
-                format!(
-                    "{resource} container resource utilization (percentage of request) of container {container}"
-                )
-            }
-            (Some(_), None) => format!("{resource} container resource"),
-            (None, Some(_)) => format!("{resource} resource utilization (percentage of request)"),
-            (None, None) => format!("{resource} resource"),
-        };
-        let current = match container {
-            Some(container) => json!({"type": "ContainerResource", "containerResource":
-                {"name": resource, "container": container, "current": current}}),
-            None => json!({"type": "Resource", "resource": {"name": resource, "current": current}}),
-        };
-        Ok(MetricResult { proposal, name, current })
-    }
-
     fn rescale(&mut self, scaled: &ScaleTarget, desired: i32, reason: &str) {
         self.actions.push(Action::Patch {
             target: scaled.target.clone(),
@@ -535,16 +496,4 @@ impl HpaSync<'_> {
         }
         self.actions
     }
-}
-
-fn goal(target: &MetricTarget) -> Option<MetricGoal> {
-    let value = target.average_value.as_ref().and_then(quantity::milli).filter(|value| *value > 0);
-    let percent = target.average_utilization.filter(|percent| *percent > 0);
-    value.map(MetricGoal::AverageValue).or(percent.map(MetricGoal::Utilization))
-}
-
-/// Formats a value in milli-units as a quantity.
-fn format_quantity(resource: &str, milli: i64) -> Quantity {
-    let is_whole = resource != "cpu" || milli % 1000 == 0;
-    Quantity(if is_whole { (milli / 1000).to_string() } else { format!("{milli}m") })
 }

@@ -25,6 +25,7 @@ pub mod deployment;
 pub mod disruption;
 pub mod disruption_target;
 pub mod endpoints;
+pub mod fenced_pods;
 pub mod garbage_collector;
 pub mod horizontal_pod_autoscaler;
 pub mod job;
@@ -100,6 +101,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
         Arc::new(deployment::DeploymentController::new(informers)),
         Arc::new(node_ipam::NodeIpamController::new(informers, &pod_cidr, node_mask, &service_cidr)),
         Arc::new(node_lifecycle::NodeLifecycleController::new(informers, node_monitor_grace)),
+        Arc::new(fenced_pods::FencedPodsController::new(informers)),
         Arc::new(taint_eviction::TaintEvictionController::new(informers)),
         Arc::new(endpoints::slices::EndpointSliceController::new(informers)),
         Arc::new(endpoints::mirroring::MirroringController::new(informers)),

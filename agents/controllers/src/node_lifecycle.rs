@@ -9,6 +9,7 @@ use client::k8s_openapi::api::coordination::v1::Lease;
 use client::k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::{Informer, Informers, ObjectKey};
+use fencing::LEASE_NAMESPACE;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -26,8 +27,6 @@ pub const GRACE: Duration = Duration::from_secs(50);
 /// The grace period for a node that has never posted its status.
 pub const STARTUP_GRACE: Duration = Duration::from_secs(60);
 const MONITOR_PERIOD: Duration = Duration::from_secs(5);
-/// The namespace of the node heartbeat Leases.
-const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// The zone size up to which evictions stop while the zone is partially disrupted.
 const LARGE_ZONE: usize = 50;
 

@@ -1,4 +1,4 @@
-//! Computes the desired replica count from resource metrics. The upstream counterpart is `ReplicaCalculator`
+//! Computes the desired replica count from the metrics of pods. The upstream counterpart is `ReplicaCalculator`
 //! in `pkg/controller/podautoscaler`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::{Container, Pod};
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::quantity;
+use client::{duration, quantity};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -40,7 +40,8 @@ pub fn samples(list: &Value, resource: &str, container: Option<&str>) -> Samples
         let Some(name) = item["metadata"]["name"].as_str() else { continue };
         let at =
             item["timestamp"].as_str().and_then(|text| text.parse().ok()).unwrap_or(Timestamp::UNIX_EPOCH);
-        let window = item["window"].as_str().and_then(window_seconds).unwrap_or(60);
+        let window = item["window"].as_str().and_then(|text| duration::parse(text).ok());
+        let window = window.map_or(60, |window| window.as_secs().cast_signed());
         let containers = item["containers"].as_array().into_iter().flatten();
         let chosen: Vec<&Value> =
             containers.filter(|c| container.is_none_or(|name| c["name"] == name)).collect();
@@ -52,27 +53,6 @@ pub fn samples(list: &Value, resource: &str, container: Option<&str>) -> Samples
         }
     }
     found
-}
-
-/// Parses a Go duration such as `30s` or `1m0.5s`.
-fn window_seconds(text: &str) -> Option<i64> {
-    let mut seconds = 0.0;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..end].parse().ok()?;
-        let unit_end = rest[end..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |at| end + at);
-        seconds += number
-            * match &rest[end..unit_end] {
-                "h" => 3600.0,
-                "m" => 60.0,
-                "s" => 1.0,
-                "ms" => 0.001,
-                _ => 0.0,
-            };
-        rest = &rest[unit_end..];
-    }
-    Some(seconds as i64)
 }
 
 /// The target value of a metric.
@@ -232,11 +212,11 @@ fn usage(
     }
 }
 
-fn is_within_tolerance(ratio: f64, tolerance: Tolerance) -> bool {
+pub(super) fn is_within_tolerance(ratio: f64, tolerance: Tolerance) -> bool {
     (1.0 - tolerance.down..=1.0 + tolerance.up).contains(&ratio)
 }
 
-fn scaled_replicas(ratio: f64, count: usize) -> i32 {
+pub(super) fn scaled_replicas(ratio: f64, count: usize) -> i32 {
     // Saturate: anything larger exceeds every possible `maxReplicas`.
     let product = (ratio * count as f64).ceil();
     if product >= f64::from(i32::MAX) { i32::MAX } else { product as i32 }

@@ -41,7 +41,10 @@ fn view<'a>(autoscaler: &'a HorizontalPodAutoscaler, replicas: i32, used: Result
         }),
         pods: pods.collect(),
         competitors: vec!["web".to_owned()],
-        metrics: metrics.map_err(str::to_owned),
+        metrics: vec![
+            metrics.map_err(|cause| FetchError::Request(cause.to_owned())),
+            Err(FetchError::NoCustomApi),
+        ],
         now: Timestamp::from_second(10_000).expect("valid timestamp"),
     }
 }
@@ -126,6 +129,30 @@ fn metric_errors_are_reported_and_block_scale_down() {
     assert_eq!(outcome(&view(&two, 2, Ok("100m"))).0, Some(4));
     let (size, events, ..) = outcome(&view(&two, 2, Ok("10m")));
     assert_eq!((size, events), (None, vec!["FailedGetPodsMetric", "FailedComputeMetricsReplicas"]));
+}
+
+#[test]
+fn custom_and_external_metrics_scale_the_target() {
+    let average = json!({"type": "AverageValue", "averageValue": "10"});
+    let whole = json!({"type": "Value", "value": "10"});
+    for (source, target, values, expected) in [
+        ("pods", &average, vec!["10", "20"], Some(3)),
+        // The pod without a value counts as idle.
+        ("pods", &average, vec!["20"], None),
+        ("object", &whole, vec!["20"], Some(4)),
+        ("object", &average, vec!["21"], None),
+        ("external", &average, vec!["12500m", "12"], Some(3)),
+        ("external", &whole, vec!["10500m"], None),
+        ("external", &whole, vec!["many"], None),
+        ("external", &whole, vec![], None),
+    ] {
+        let autoscaler = autoscaler(json!([{source: {"metric": {"name": "m"}, "target": target}}]));
+        let mut view = view(&autoscaler, 2, Ok("0"));
+        let item = |(index, value)| json!({"describedObject": {"name": format!("p{index}")}, "value": value});
+        let items: Vec<Value> = values.iter().enumerate().map(item).collect();
+        view.metrics = vec![Ok(Arc::new(json!({"items": items})))];
+        assert_eq!(outcome(&view).0, expected, "{source} {target} {values:?}");
+    }
 }
 
 #[test]
