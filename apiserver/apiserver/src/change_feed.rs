@@ -7,15 +7,21 @@
 //! |---|---|
 //! | `since` | a revision or an RFC 3339 time; now by default |
 //! | `namespace` | only objects in this namespace |
+//! | `clusterScoped` | with `namespace`, also the objects that have none |
 //! | `exclude` | a resource to omit, such as `leases.coordination.k8s.io`; may be repeated |
 //! | `references` | also list the UIDs that each object refers to |
+//! | `objects` | also the whole object `before` and `after` each change, as it was stored |
+//! | `includeDeleted` | also the objects of deleted CRDs, which have no `kind`, and of earlier namespaces of the same name, which need both verbs in all namespaces |
 //! | `sinceOnly` | only resolve `since` to a revision |
+//! | `oldest` | also the `oldest` available `revision`, and its `time` if that is known |
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use apimachinery::ApiError;
 use auth::{Attributes, ResourceTarget, Target};
-use http::StatusCode;
+use axum::body::Body;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response, StatusCode};
 use registry::changes::ObjectChange;
 use registry::{AsOf, StoredObject};
 use serde_json::{Value, json};
@@ -23,6 +29,7 @@ use serde_json::{Value, json};
 use crate::handlers::history;
 use crate::request::call::ApiCall;
 use crate::request::negotiate::Encoding;
+use crate::request::query::Query;
 use crate::response::{self, HandlerResult};
 use crate::state::ServerState;
 
@@ -51,34 +58,64 @@ pub(crate) async fn serve(server: &ServerState, call: &ApiCall) -> HandlerResult
     if let Some(reason) = start.truncated {
         feed["truncated"] = reason.into();
     }
-    if !query.flag("sinceOnly") {
-        let excluded: BTreeSet<&str> = query.all("exclude").collect();
-        let select = |kind: &kinds::Kind, namespace: &str| {
-            query.get("namespace").is_none_or(|wanted| wanted == namespace)
-                && !excluded.contains(kind.group_resource().to_string().as_str())
-        };
-        let page = server.registry.changes(&call.catalog, start.since, select).await?;
-        let visible = visible(server, call, page.changes).await;
-        call.account.offload_if_large(visible.iter().map(ObjectChange::bytes).sum()).await;
-        feed["changes"] = visible.iter().map(|change| entry(change, query.flag("references"))).collect();
-        feed["revision"] = page.revision.to_string().into();
-        feed["more"] = page.more.into();
+    if query.flag("oldest") {
+        let oldest = registry::history_start(&server.store).await?;
+        let time = oldest.at.time().map(|_| oldest.at.to_string());
+        feed["oldest"] = json!({"revision": oldest.revision.to_string(), "time": time});
     }
-    Ok(response::value(StatusCode::OK, &feed, Encoding::Json))
+    if query.flag("sinceOnly") {
+        return Ok(response::value(StatusCode::OK, &feed, Encoding::Json));
+    }
+    let excluded: BTreeSet<&str> = query.all("exclude").collect();
+    let namespace = query.get("namespace");
+    let has_cluster_scoped = query.flag("clusterScoped");
+    let has_deleted = query.flag("includeDeleted");
+    let select = |change: &ObjectChange| {
+        let is_in_scope = namespace.is_none_or(|wanted| wanted == change.namespace)
+            || (has_cluster_scoped && change.namespace.is_empty());
+        is_in_scope
+            && (has_deleted || change.kind.is_some())
+            && !excluded.contains(change.resource.to_string().as_str())
+    };
+    let page = server.registry.changes(&call.catalog, start.since, select).await?;
+    let visible = visible(server, call, page.changes).await;
+    let bytes = visible.iter().map(ObjectChange::bytes).sum();
+    if query.flag("objects") {
+        call.account.require(0, bytes)?;
+    }
+    call.account.offload_if_large(bytes).await;
+    feed["revision"] = page.revision.to_string().into();
+    feed["more"] = page.more.into();
+    Ok(encode(&feed, &visible, query))
+}
+
+/// Encodes `feed` with its `changes`, one at a time: decoded objects take many times their size.
+fn encode(feed: &Value, changes: &[ObjectChange], query: &Query) -> Response<Body> {
+    let entries: Vec<String> = changes.iter().map(|change| entry(change, query).to_string()).collect();
+    let head = feed.to_string();
+    let open = head.strip_suffix('}').expect("invariant: the feed is an object");
+    let mut response = Response::new(Body::from(format!("{open},\"changes\":[{}]}}", entries.join(","))));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 /// Keeps the changes that the caller may see.
 async fn visible(server: &ServerState, call: &ApiCall, changes: Vec<ObjectChange>) -> Vec<ObjectChange> {
     let (mut decisions, mut visible) = (HashMap::new(), Vec::new());
     for change in changes {
-        let scope = (change.kind.group_resource().to_string(), change.namespace.clone());
+        if change.is_in_earlier_namespace && !call.query.flag("includeDeleted") {
+            continue;
+        }
+        // An exact list across namespaces shows the objects of an earlier one too.
+        let namespace = if change.is_in_earlier_namespace { "" } else { &change.namespace };
+        let scope = (change.resource.to_string(), namespace.to_owned());
         if !decisions.contains_key(&scope) {
             let target = Target::Resource(ResourceTarget {
-                group: &change.kind.gvk.group,
-                version: &change.kind.gvk.version,
-                resource: &change.kind.plural,
+                group: &change.resource.group,
+                version: change.kind.as_ref().map_or("*", |kind| &kind.gvk.version),
+                resource: &change.resource.resource,
                 subresource: "",
-                namespace: &change.namespace,
+                namespace,
                 name: "",
                 field_selector: "",
             });
@@ -94,7 +131,7 @@ async fn visible(server: &ServerState, call: &ApiCall, changes: Vec<ObjectChange
     visible
 }
 
-fn entry(change: &ObjectChange, with_references: bool) -> Value {
+fn entry(change: &ObjectChange, query: &Query) -> Value {
     let decode = |object: &Option<StoredObject>| {
         object.as_ref().and_then(|object| object.to_untyped_value().ok()).unwrap_or_default()
     };
@@ -103,22 +140,32 @@ fn entry(change: &ObjectChange, with_references: bool) -> Value {
     if change.after.is_some() {
         entry["type"] = if change.is_create { "ADDED" } else { "MODIFIED" }.into();
     }
-    entry["apiVersion"] = change.kind.api_version().into();
-    entry["kind"] = change.kind.gvk.kind.as_str().into();
-    entry["resource"] = change.kind.plural.as_str().into();
+    let latest = if after.is_null() { &before } else { &after };
+    match &change.kind {
+        Some(kind) => {
+            entry["apiVersion"] = kind.api_version().into();
+            entry["kind"] = kind.gvk.kind.as_str().into();
+        }
+        None => entry["apiVersion"] = latest["apiVersion"].clone(),
+    }
+    entry["resource"] = change.resource.resource.as_str().into();
     entry["namespace"] = change.namespace.as_str().into();
     entry["name"] = change.name.as_str().into();
-    entry["uid"] = if after.is_null() { &before } else { &after }["metadata"]["uid"].clone();
+    entry["uid"] = latest["metadata"]["uid"].clone();
     if !before.is_null() && !after.is_null() {
         let mut fields = Vec::new();
         changed_fields("", 0, &before, &after, &mut fields);
         entry["fields"] = fields.into();
     }
-    if with_references {
+    if query.flag("references") {
         let mut uids = BTreeSet::new();
         references(&before, &mut uids);
         references(&after, &mut uids);
         entry["references"] = uids.into_iter().filter(|uid| entry["uid"] != *uid).collect();
+    }
+    if query.flag("objects") {
+        entry["before"] = before;
+        entry["after"] = after;
     }
     entry
 }
@@ -134,7 +181,7 @@ fn references<'a>(value: &'a Value, uids: &mut BTreeSet<&'a str>) {
 }
 
 /// Describes the differences, as in `spec.replicas: 1 -> 3`. Values are shown only for spec, status and metadata
-/// without annotations, so that the feed never contains the data of a Secret.
+/// without annotations, so that `fields` never contains the data of a Secret.
 fn changed_fields(path: &str, depth: usize, before: &Value, after: &Value, fields: &mut Vec<String>) {
     let is_detail = path.starts_with("status.") && STATUS_DETAILS.iter().any(|suffix| path.ends_with(suffix));
     if before == after || fields.len() >= FIELDS_MAX || BOOKKEEPING.contains(&path) || is_detail {

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use apimachinery::ApiError;
+use apimachinery::{ApiError, GroupResource};
 use kinds::{Catalog, Kind};
 use store_api::{
     Author, Event, EventKind, KeyRange, KeyVersion, Revision, WatchItem, WatchRequest, WrittenAt,
@@ -28,8 +28,12 @@ const VERSIONS_MAX: usize = 10_000;
 
 /// One change to an object.
 pub struct ObjectChange {
-    /// The storage version of the object's kind.
-    pub kind: Arc<Kind>,
+    /// The object's resource.
+    pub resource: GroupResource,
+    /// The storage version of its kind, or `None` if its CustomResourceDefinition has been deleted.
+    pub kind: Option<Arc<Kind>>,
+    /// Whether the object was in an earlier namespace of this name, of which the current one's users must see nothing.
+    pub is_in_earlier_namespace: bool,
     /// The namespace, or empty for a cluster-scoped object.
     pub namespace: String,
     /// The object's name.
@@ -90,12 +94,12 @@ impl Registry {
         Ok(ChangesStart { since, truncated: None })
     }
 
-    /// Returns the next changes after `since` for which `select` accepts the kind and the namespace.
+    /// Returns the next changes after `since` that `select` accepts. It is called before their authors are known.
     pub async fn changes(
         &self,
         catalog: &Catalog,
         since: Revision,
-        select: impl Fn(&Kind, &str) -> bool,
+        select: impl Fn(&ObjectChange) -> bool,
     ) -> Result<ChangePage, ApiError> {
         let end = self.store.revision();
         let mut page = ChangePage { changes: Vec::new(), revision: since, more: false };
@@ -115,8 +119,7 @@ impl Registry {
                     page.revision = revision;
                     for event in events.iter() {
                         let change = object_change(catalog, event);
-                        if let Some(change) = change.filter(|change| select(&change.kind, &change.namespace))
-                        {
+                        if let Some(change) = change.filter(&select) {
                             bytes += change.bytes();
                             found.push((event.kv.key.clone(), change));
                         }
@@ -132,9 +135,7 @@ impl Registry {
                 created.insert(change.namespace.clone(), self.namespace_created(&change.namespace).await?);
             }
             let revision = change.version.revision;
-            if revision < created[&change.namespace] {
-                continue;
-            }
+            change.is_in_earlier_namespace = revision < created[&change.namespace];
             let known: &mut Vec<KeyVersion> = match versions.entry(key) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
@@ -154,13 +155,19 @@ impl Registry {
     }
 }
 
-/// Converts an event, without its time and author. Returns `None` unless the key is that of a served kind.
+/// Converts an event, without its time and author. Returns `None` unless the key is that of an object.
 fn object_change(catalog: &Catalog, event: &Event) -> Option<ObjectChange> {
     let resource = keys::resource_of(&event.kv.key)?;
-    let kind = catalog.stored_kind(&resource.group, &resource.resource)?;
+    let kind = catalog.stored_kind(&resource.group, &resource.resource);
+    // The group of a custom resource has a dot, and the prefixes of the registry's own records do not.
+    if kind.is_none() && !resource.group.contains('.') {
+        return None;
+    }
     let (namespace, name) = keys::parse_object_key(&resource, &event.kv.key)?;
     Some(ObjectChange {
-        kind: Arc::clone(kind),
+        resource,
+        kind: kind.cloned(),
+        is_in_earlier_namespace: false,
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         version: KeyVersion {

@@ -10,7 +10,9 @@ use apimachinery::ApiError;
 use bytes::Bytes;
 use jiff::Timestamp;
 use kinds::Kind;
-use store_api::{EventKind, KeyHistory, KeyRange, Range, ReadError, Revision, StoreHandle, TimeError};
+use store_api::{
+    EventKind, KeyHistory, KeyRange, Range, ReadError, Revision, StoreHandle, TimeError, WrittenAt,
+};
 
 use crate::codec::StoredObject;
 use crate::options::ReadAt;
@@ -36,6 +38,29 @@ impl AsOf {
             let reason = "must be a revision or a time in RFC 3339, such as 2026-01-02T15:04:05Z";
             ApiError::bad_request(format!("asOf: Invalid value: {text:?}: {reason}"))
         })
+    }
+}
+
+/// How far back the history reaches.
+#[derive(Clone, Copy, Debug)]
+pub struct HistoryStart {
+    /// The oldest readable revision.
+    pub revision: Revision,
+    /// The earliest known timestamp.
+    pub at: WrittenAt,
+}
+
+/// Returns the start of this member's history. It examines every revision, without disk access.
+pub async fn history_start(store: &StoreHandle) -> Result<HistoryStart, ApiError> {
+    match store.revision_at(SystemTime::UNIX_EPOCH).await {
+        Err(TimeError::TooOld { oldest, at }) => Ok(HistoryStart { revision: oldest, at }),
+        Err(error @ TimeError::Stopped(_)) => Err(ApiError::service_unavailable(error.to_string())),
+        // Nothing has been compacted, and this namespace is created with the cluster.
+        Ok(revision) => {
+            let history = store.key_history(&keys::namespace_key("kube-system").into(), 0);
+            let versions = history.map_err(|error| store_errors::read_error(&error))?.versions;
+            Ok(HistoryStart { revision, at: versions.first().map_or(WrittenAt::UNKNOWN, |first| first.at) })
+        }
     }
 }
 

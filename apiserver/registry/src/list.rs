@@ -14,6 +14,7 @@ use crate::continue_token::{ContinueToken, list_expiry};
 use crate::history::NamespaceGuard;
 use crate::keys;
 use crate::options::{ListOptions, ReadAt, WatchFrom, WatchOptions};
+use crate::recent::needs_history;
 use crate::registry::{READ_TIMEOUT, Registry, key_of, namespace_of};
 use crate::selection::{Selection, YIELD_INTERVAL};
 use crate::selector_index::SelectorIndex;
@@ -207,6 +208,15 @@ impl Registry {
         };
         if let Err(error) = self.check_same_namespace(namespace_of(kind, namespace), revision) {
             return Ok(ApiWatch::failed(error, selection));
+        }
+        // As with upstream's watch cache, a client without bookmarks can resume a watch of a quiet collection.
+        if let Some(until) = options.hidden_until
+            && !self.is_unchanged(range.clone(), revision, until).await
+        {
+            return Ok(ApiWatch::failed(
+                needs_history(ApiError::expired_watch(revision.0, until.0)),
+                selection,
+            ));
         }
         let start = WatchStart {
             initial,

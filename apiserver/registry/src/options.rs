@@ -56,6 +56,8 @@ pub struct WatchOptions {
     pub fields: FieldSelector,
     /// Starting point.
     pub from: WatchFrom,
+    /// The watch fails with 410 rather than send events up to this revision.
+    pub hidden_until: Option<Revision>,
     /// Whether to send a bookmark after the initial events.
     pub initial_bookmark: bool,
     /// Minimum interval between bookmarks, or `None` to disable them.

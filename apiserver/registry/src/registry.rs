@@ -18,6 +18,7 @@ use crate::environment::Environment;
 use crate::hooks::{HookContext, HookTable, SideOps};
 use crate::options::ReadAt;
 use crate::proposals::{Effect, Proposals};
+use crate::recent::RecentWindow;
 use crate::resources::service_allocator::ServiceRanges;
 use crate::selection::AttributeCache;
 use crate::selector_index::SelectorIndexes;
@@ -51,6 +52,7 @@ pub struct Registry {
     pub(crate) service_ranges: ServiceRanges,
     pub(crate) attribute_cache: Arc<AttributeCache>,
     pub(crate) selector_indexes: SelectorIndexes,
+    pub(crate) recent: parking_lot::Mutex<RecentWindow>,
     hooks: HookTable,
     ttl_leases: TtlLeases,
     commit_observer: OnceLock<Box<CommitObserver>>,
@@ -115,6 +117,7 @@ impl Registry {
             service_ranges,
             attribute_cache: Arc::default(),
             selector_indexes: SelectorIndexes::new(Health::default()),
+            recent: parking_lot::Mutex::default(),
             commit_observer: OnceLock::new(),
             ttl_leases: TtlLeases::default(),
         }

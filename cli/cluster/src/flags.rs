@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod components;
 pub mod duration;
+pub mod history;
 pub mod networking;
 pub mod node;
 pub mod node_monitor;

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::host_certificates::CertificateStatus;
 use crate::bootstrap::local_cluster::ClusterDir;
-use crate::clients::admin::{Admin, Masters};
+use crate::clients::admin::{Admin, HistoryStart, Masters};
 use crate::clients::backups::{BACKUP_STATUS_PATH, BackupStatus};
 use crate::clients::certificates;
 use crate::files;
@@ -54,6 +54,8 @@ pub struct Report {
     pub leader_lease: Option<Lease>,
     /// The nodes, if a master listed them.
     pub nodes: Option<Vec<Node>>,
+    /// How far back the history reaches, if a master reported it.
+    pub history: Option<HistoryStart>,
     /// Why the masters are not one cluster that follows one leader. The verdict's reasons include these.
     #[serde(skip)]
     pub disagreements: Vec<String>,
@@ -129,6 +131,7 @@ pub fn collect<'a>(
         let queried_at = Timestamp::now();
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let nodes = OnceCell::new();
+        let history = OnceCell::new();
         let queries = masters.urls.iter().map(async |(name, url)| {
             let (certificates, (mut member, lease)) = tokio::join!(
                 certificate_problems(&admin, url),
@@ -138,6 +141,8 @@ pub fn collect<'a>(
             if member.ready {
                 // The verdict reports it if no master lists the nodes.
                 let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
+                let _ = timeout_at(deadline, history.get_or_try_init(|| Box::pin(admin.history_start(url))))
+                    .await;
             }
             (member, lease)
         });
@@ -164,7 +169,16 @@ pub fn collect<'a>(
         });
         let nodes = nodes.get().map(|nodes| nodes.iter().map(Node::of).collect());
         let disagreements = find_disagreements(&admin, &members).await;
-        Ok(Report { cluster: masters.cluster.clone(), quorum, members, leader_lease, nodes, disagreements })
+        let history = history.get().cloned();
+        Ok(Report {
+            cluster: masters.cluster.clone(),
+            quorum,
+            members,
+            leader_lease,
+            nodes,
+            history,
+            disagreements,
+        })
     })
 }
 

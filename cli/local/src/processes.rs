@@ -1,7 +1,8 @@
 //! The masters and workers of a local cluster, as supervised child processes of this binary.
 
+use std::fs::{File, TryLockError};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use tokio::sync::mpsc;
 const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
 /// The number of failures that can wait to be reported. Further ones are dropped; the logs have them too.
 const FAILURES_MAX: usize = 64;
+/// The interval at which a held process is checked: half the shortest restart delay.
+const HOLD_POLL: Duration = Duration::from_millis(100);
 
 /// A master or a worker.
 #[derive(Clone, Debug)]
@@ -67,6 +70,12 @@ impl Processes {
     }
 }
 
+/// Returns whether a drill keeps the process down, by locking the file `hold` beside its PID file.
+fn is_held(pid_file: &Path) -> bool {
+    let hold = File::open(pid_file.with_file_name("hold"));
+    hold.is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+}
+
 #[derive(Clone)]
 struct Supervised {
     process: Process,
@@ -77,6 +86,9 @@ struct Supervised {
 impl Program for Supervised {
     async fn start(&mut self) -> io::Result<Child> {
         let Process { args, log, pid_file, .. } = self.process.clone();
+        while is_held(&pid_file) {
+            tokio::time::sleep(HOLD_POLL).await;
+        }
         let mut command = Command::new(current_executable());
         command.args(args).stdin(Stdio::null());
         Child::spawn(Launch { command, log: Some(log), pid_file: Some(pid_file) }).await

@@ -29,6 +29,7 @@ use time::OffsetDateTime;
 use crate::backups::Backups;
 use crate::certificates_endpoint::CertificatesHandler;
 use crate::drill_endpoint::DrillHandler;
+use crate::fencing_endpoint::FencingHandler;
 use crate::flags::identity::Identity;
 use crate::front_proxy;
 use crate::join_endpoint::JoinHandler;
@@ -121,6 +122,7 @@ pub(crate) async fn start_api_server(
                 path: CERTIFICATES_PATH,
                 handler: Arc::new(CertificatesHandler::new(config, store.handle(), tokens)?),
             },
+            Extension { path: fencing::PATH, handler: Arc::new(FencingHandler::new(store.handle())) },
             Extension { path: JOIN_PATH, handler: join },
             Extension { path: node_renewal::PATH, handler: renewal },
             Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },

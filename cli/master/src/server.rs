@@ -14,6 +14,7 @@ use clap::Args;
 use cluster::bootstrap::master_config::{MasterConfig, listen_error_context};
 use cluster::bootstrap::{multi_host, wiped_master_rejoin};
 use cluster::flags::backup::BackupArgs;
+use cluster::flags::history::HistoryArgs;
 use cluster::flags::node_monitor::NodeMonitorArgs;
 use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::ServingCertificates;
@@ -41,7 +42,7 @@ use crate::runtimes::{Runtimes, tune_process};
 use crate::secrets_encryption::SecretsEncryption;
 use crate::standalone::{self, StandaloneArgs};
 use crate::succession::Lineage;
-use crate::{agents, api_watchdog, clock, rehearsal, virtual_ip};
+use crate::{agents, api_watchdog, clock, fence_monitor, history_expiry, rehearsal, virtual_ip};
 
 /// Run a master: create a cluster, join one, or start again on existing data.
 ///
@@ -79,6 +80,8 @@ pub struct MasterArgs {
     nodes: NodeMonitorArgs,
     #[command(flatten)]
     timeouts: TimeoutArgs,
+    #[command(flatten)]
+    history: HistoryArgs,
     #[command(flatten)]
     limits: Box<LimitArgs>,
     /// What `/flagz` reports.
@@ -197,7 +200,7 @@ async fn serve(
         _ = interrupt.recv() => return Ok(()),
     }
     let store = tokio::select! {
-        started = TokioContext::new(wiped_master_rejoin::start_member(config, &args.timeouts), runtimes.store.handle().clone()) => started?,
+        started = TokioContext::new(wiped_master_rejoin::start_member(config, &args.timeouts, &args.history), runtimes.store.handle().clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
@@ -236,6 +239,10 @@ async fn serve(
     identity.start(&jobs)?;
     lineage.start(&jobs)?;
     clock::start(config, store.client(), &jobs)?;
+    fence_monitor::start(config.pki.clone(), store.handle(), Loopback::new(&server), &jobs);
+    if let Some(retention) = args.history.history_retention {
+        history_expiry::start(retention, store.client(), &jobs);
+    }
     multi_host::maintain_admin_kubeconfig(&config.pki, store.handle(), &jobs)?;
     {
         let _runtime = runtimes.agents.enter();

@@ -29,6 +29,4 @@ pub use crate::builder::Builder;
 pub use crate::client::Client;
 pub use crate::error::{BoxError, Error, Exit};
 pub use crate::member::Store;
-#[doc(hidden)]
-pub use crate::replica::start as start_bare_replica;
 pub use crate::txn::{Compare, Op, Txn};

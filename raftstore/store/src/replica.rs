@@ -52,10 +52,10 @@ pub(crate) fn ensure_exists(path: &Path) -> Result<(), Error> {
     std::fs::metadata(path).map(drop).map_err(Error::io(path))
 }
 
-/// Starts a replica without any bootstrap checks. Exported only for the in-process benchmark.
+/// Starts a replica without any bootstrap checks.
 ///
 /// The future is boxed so that the replica's generic code is compiled once, in this crate.
-pub fn start(
+pub(crate) fn start(
     disk: RealDisk,
     net: TonicNet,
     config: ReplicaConfig,

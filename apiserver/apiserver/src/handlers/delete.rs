@@ -10,8 +10,8 @@ use registry::{DeleteOptions, Deleted};
 use serde_json::{Value, json};
 
 use crate::handlers::admit::RequestAdmission;
-use crate::handlers::get;
 use crate::handlers::scope::ResourceRequest;
+use crate::handlers::{get, history};
 use crate::request::{body, negotiate};
 use crate::response::HandlerResult;
 use crate::response::encode::{self, Encoder};
@@ -54,6 +54,7 @@ pub(crate) async fn delete_collection(resource: &ResourceRequest<'_>, body: Body
     let (server, kind) = (resource.server, resource.kind);
     let encoder = Encoder::new(resource.call, kind)?;
     let list = get::list_options(&resource.call.query)?;
+    history::authorize_list(resource, &list).await?;
     let (options, raw_options, dry_run) = delete_options(resource, body).await?;
     let mut context = resource.context();
     context.dry_run |= dry_run;

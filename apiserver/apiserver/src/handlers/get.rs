@@ -41,6 +41,7 @@ pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
         .sharing(&resource.server.encodings);
     negotiate::check_metadata_kind(&resource.call.headers, true)?;
     let options = list_options(&resource.call.query)?;
+    history::authorize_list(resource, &options).await?;
     let page = resource.server.registry.list(resource.kind, resource.namespace(), &options).await?;
     let mut metadata = json!({"resourceVersion": page.revision.to_string()});
     if let Some(token) = &page.continue_token {

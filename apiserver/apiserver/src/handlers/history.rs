@@ -1,11 +1,12 @@
 //! Point-in-time reads (`?asOf=`) and object history (`?history=true`), both Xebec extensions. They are GETs
-//! of the object, and require the verb `history` in addition to `get`.
+//! of the object, and require the verb `history` in addition to `get`. Lists and watches of old revisions require it
+//! too.
 
 use apimachinery::ApiError;
 use http::StatusCode;
-use registry::AsOf;
+use registry::{AsOf, ListOptions, WatchFrom};
 use serde_json::{Map, Value, json};
-use store_api::{EventKind, KeyHistory, KeyVersion, WrittenAt};
+use store_api::{EventKind, KeyHistory, KeyVersion, Revision, WrittenAt};
 
 use crate::handlers::scope::ResourceRequest;
 use crate::response::encode::Encoder;
@@ -26,6 +27,31 @@ pub(crate) async fn serve(resource: &ResourceRequest<'_>) -> Option<HandlerResul
     }
     let as_of = query.get("asOf").filter(|text| !text.is_empty())?;
     Some(get(resource, as_of).await)
+}
+
+/// Fails if a list is of an old revision and the user lacks [`VERB`]. The status is 410 and not 403, so that an informer
+/// that has been away lists again.
+pub(crate) async fn authorize_list(
+    resource: &ResourceRequest<'_>,
+    options: &ListOptions,
+) -> Result<(), ApiError> {
+    match resource.server.registry.old_list_error(options).await? {
+        Some(expired) => resource.authorize(VERB).await.map_err(|_| expired),
+        None => Ok(()),
+    }
+}
+
+/// Returns the revision up to which a watch must not show events, if it starts earlier and the user lacks [`VERB`].
+pub(crate) async fn hidden_until(
+    resource: &ResourceRequest<'_>,
+    from: WatchFrom,
+) -> Result<Option<Revision>, ApiError> {
+    let revision = if let WatchFrom::After(revision) = from { Some(revision) } else { None };
+    let start = resource.server.registry.recent_start_after(revision).await?;
+    if start.is_some() && resource.authorize(VERB).await.is_ok() {
+        return Ok(None);
+    }
+    Ok(start)
 }
 
 async fn get(resource: &ResourceRequest<'_>, as_of: &str) -> HandlerResult {

@@ -20,8 +20,8 @@ use store_api::Revision;
 use tokio::time::Instant;
 
 use crate::flow_control::{Account, Charge, Purpose};
-use crate::handlers::get;
 use crate::handlers::scope::ResourceRequest;
+use crate::handlers::{get, history};
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::request::body::BODY_BYTES_MAX;
 use crate::request::query::Query;
@@ -59,6 +59,7 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
             1,
         ));
     }
+    options.hidden_until = history::hidden_until(resource, options.from).await?;
     let watch = server.registry.watch(resource.kind, resource.namespace(), &options).await?;
     let source = Source::new(resource, watch, options).await?;
     let (stop, catalog, kind) =
@@ -266,6 +267,7 @@ fn watch_options(query: &Query, bookmark_interval: Duration) -> Result<WatchOpti
         labels,
         fields,
         from,
+        hidden_until: None,
         initial_bookmark: wants_initial && bookmarks,
         bookmarks: bookmarks.then_some(bookmark_interval),
         timeout: query

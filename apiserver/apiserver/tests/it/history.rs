@@ -1,6 +1,12 @@
 //! Point-in-time reads and object history.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::Method;
+use registry::{Environment, SystemEnvironment};
 use serde_json::{Value, json};
 use store_api::{Command, Revision, WriteContext};
 
@@ -253,4 +259,90 @@ async fn open_watch_does_not_reach_a_later_namespace_of_the_same_name() {
         assert_eq!(watch.next().await.expect("an event")["object"]["code"], 410);
     }
     assert_eq!(across.next().await.expect("an event")["object"]["metadata"]["name"], "new");
+}
+
+/// A wall clock that is an hour ahead of the one that timestamps the revisions.
+struct Ahead;
+
+impl Environment for Ahead {
+    fn now(&self) -> jiff::Timestamp {
+        SystemEnvironment.now() + Duration::from_secs(3600)
+    }
+
+    fn new_uid(&self) -> String {
+        SystemEnvironment.new_uid()
+    }
+
+    fn random(&self) -> u64 {
+        SystemEnvironment.random()
+    }
+}
+
+async fn bind_in_one(api: &Api, role: &str) {
+    let binding = json!({
+        "metadata": {"name": role},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+        "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": role}],
+    });
+    api.post("/apis/rbac.authorization.k8s.io/v1/namespaces/one/rolebindings", &binding).await.expect(201);
+    let listed = async || send_as(&api.user(role), Method::GET, CONFIG_MAPS, &[], "").await.code == 200;
+    eventually("the role to take effect", listed).await;
+}
+
+#[tokio::test]
+async fn old_lists_and_watches_need_history_and_recent_ones_do_not() {
+    const SECRETS: &str = "/api/v1/namespaces/one/secrets";
+    let api = Api::configured(|config| config.environment = Arc::new(Ahead)).await;
+    api.with_namespace("one").await;
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await.expect(201);
+    let old = api.store.revision();
+    api.delete(OBJECT).await.expect(200);
+    bind_in_one(&api, "edit").await;
+    bind_in_one(&api, "admin").await;
+    let recent = api.store.revision();
+    for collection in [CONFIG_MAPS, SECRETS] {
+        api.post(collection, &json!({"metadata": {"name": "b"}})).await.expect(201);
+    }
+    let first_event = async |user, collection: &str, revision: Revision| {
+        let path = format!("{collection}?watch=true&resourceVersion={revision}");
+        api.watch_with(&path, &[("impersonate-user", user)]).await.next().await.expect("an event")
+    };
+
+    for (user, revision, code, event) in
+        [("edit", old, 410, "ERROR"), ("edit", recent, 200, "ADDED"), ("admin", old, 200, "DELETED")]
+    {
+        let token = json!({"v": "meta.k8s.io/v1", "rv": revision.0, "start": "a"});
+        for query in [
+            format!("resourceVersion={revision}&resourceVersionMatch=Exact"),
+            format!("resourceVersion={revision}&limit=5"),
+            format!("continue={}", URL_SAFE_NO_PAD.encode(token.to_string())),
+        ] {
+            let reply =
+                send_as(&api.user(user), Method::GET, &format!("{CONFIG_MAPS}?{query}"), &[], "").await;
+            assert_eq!(reply.code, code, "{user}: {query}");
+        }
+        assert_eq!(first_event(user, CONFIG_MAPS, revision).await["type"], event, "{user} from {revision}");
+    }
+    // Neither of these shows anything old.
+    send_as(&api.user("edit"), Method::GET, &format!("{CONFIG_MAPS}?resourceVersion={old}"), &[], "")
+        .await
+        .expect(200);
+    assert_eq!(first_event("edit", SECRETS, old).await["type"], "ADDED");
+}
+
+#[tokio::test]
+async fn change_feed_shows_an_earlier_namespace_only_to_readers_of_all_namespaces() {
+    const FEED: &str = "/xebec/v1/changes?namespace=one&since=1&includeDeleted=true&objects=true";
+    let (api, _) = with_history().await;
+    let mut namespace = api.delete("/api/v1/namespaces/one").await.expect(200);
+    namespace["spec"]["finalizers"] = json!([]);
+    api.put("/api/v1/namespaces/one/finalize", &namespace).await.expect(200);
+    api.post("/api/v1/namespaces", &json!({"metadata": {"name": "one"}})).await.expect(201);
+    api.post(CONFIG_MAPS, &json!({"metadata": {"name": "b"}})).await.expect(201);
+    bind_in_one(&api, "admin").await;
+
+    let of_tenant = send_as(&api.user("admin"), Method::GET, FEED, &[], "").await.expect(200);
+    assert_eq!(feed_lines(&of_tenant), ["ADDED one/b admin"]);
+    let update = &api.get(FEED).await.expect(200)["changes"][1];
+    assert_eq!((&update["before"]["data"]["k"], &update["after"]["data"]["k"]), (&json!("1"), &json!("2")));
 }

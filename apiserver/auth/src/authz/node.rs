@@ -110,6 +110,8 @@ impl NodeGraph {
             Target::Resource(target) => self.authorize_resource(node, attributes.verb, target),
             // Workers follow a CA rotation by reading the bundle.
             Target::Path("/xebec/v1/certificates") if attributes.verb == "get" => Some(Ok(())),
+            // Without a quorum, they ask each master for its promise not to replace their fenced pods.
+            Target::Path("/xebec/v1/fencing") if attributes.verb == "post" => Some(Ok(())),
             Target::Path(_) => None,
         };
         match decided {

@@ -10,11 +10,16 @@ use anyhow::{Error, Result, anyhow};
 use store::{MemberId, Store};
 
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
+use crate::flags::history::HistoryArgs;
 use crate::flags::timeouts::TimeoutArgs;
 use crate::pki::{peer_tls, x509};
 
 /// Starts the master's store member. If the master has no data, this waits until another master responds.
-pub async fn start_member(config: &MasterConfig, timeouts: &TimeoutArgs) -> Result<Store> {
+pub async fn start_member(
+    config: &MasterConfig,
+    timeouts: &TimeoutArgs,
+    history: &HistoryArgs,
+) -> Result<Store> {
     x509::ensure_signed(&config.dir.join("peer.crt"), &config.pki.join("peer-ca.crt"))?;
     x509::ensure_signed(&config.dir.join("apiserver.crt"), &config.pki.join("ca.crt"))?;
     let address = config.peer_address()?;
@@ -28,7 +33,7 @@ pub async fn start_member(config: &MasterConfig, timeouts: &TimeoutArgs) -> Resu
         }
     };
     let builder = timeouts.apply(config.store_builder(&config.data_dir()))?.listen_peers(address);
-    let started = builder.per_member_tls(move |id| Ok(load_tls(id)?)).start().await;
+    let started = history.apply(builder).per_member_tls(move |id| Ok(load_tls(id)?)).start().await;
     started.map_err(|error| explain(config, error))
 }
 

@@ -14,8 +14,8 @@ use endpoints::status::{STATUS_PATH, Status};
 use futures::future::BoxFuture;
 use http::{Method, Request, StatusCode, Uri};
 use jiff::Timestamp;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
@@ -77,6 +77,15 @@ impl Masters {
         let servers = clients.iter().map(|(server, _)| server.clone()).collect();
         Ok(Admin { credentials: Credentials::Kubeconfig(clients), servers })
     }
+}
+
+/// How far back a cluster's history reaches.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HistoryStart {
+    /// The oldest available revision.
+    pub revision: String,
+    /// The earliest known time of a revision.
+    pub time: Option<Timestamp>,
 }
 
 enum Credentials {
@@ -182,6 +191,14 @@ impl Admin {
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Asks the master at `url` how far back the history reaches.
+    pub async fn history_start(&self, url: &str) -> Result<HistoryStart> {
+        let (status, body) =
+            self.send(get(&url.parse()?, "/xebec/v1/changes?sinceOnly=true&oldest=true")?).await?;
+        ensure!(status.is_success(), "{url} responded with {status}");
+        Ok(HistoryStart::deserialize(&serde_json::from_slice::<Value>(&body)?["oldest"])?)
     }
 
     /// Asks the master at `url` whether it is ready, and returns its failed checks if it is not.

@@ -229,6 +229,7 @@ mod tests {
             members: vec![master("a", "Leader"), follower],
             leader_lease: Some(Lease::default()),
             nodes: node(true),
+            history: None,
             disagreements: Vec::new(),
         };
         assert_eq!(judge(&healthy), (Verdict::Healthy, Vec::new()));

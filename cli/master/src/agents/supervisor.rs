@@ -37,7 +37,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const SILENT_CHECKS_STALLED: u32 = 50;
 /// The number after which it is killed: 15 s. Counting checks rather than time keeps a master that was itself paused
 /// from blaming its child.
-const SILENT_CHECKS_MAX: u32 = 150;
+const SILENT_CHECKS_KILLED: u32 = 150;
+/// A starved process is silent too, and a restart only adds to its work. The number therefore doubles after each such
+/// kill for which no object is to blame, up to two minutes. A healthier master takes the lease long before.
+const SILENT_CHECKS_MAX: u32 = 1200;
 /// The longest pause is short, because no controllers run meanwhile.
 const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,8 +67,13 @@ impl Supervisor {
                 return;
             }
         }
-        let mut program =
-            Controllers { supervisor: self, task: task.clone(), strikes: Strikes::default(), current: None };
+        let mut program = Controllers {
+            supervisor: self,
+            task: task.clone(),
+            strikes: Strikes::default(),
+            patience: SILENT_CHECKS_KILLED,
+            current: None,
+        };
         supervise(&mut program, RESTART, Duration::ZERO, &task).await;
     }
 }
@@ -74,6 +82,8 @@ struct Controllers {
     supervisor: Supervisor,
     task: Task,
     strikes: Strikes,
+    /// The number of silent checks after which the process is killed.
+    patience: u32,
     current: Option<Instance>,
 }
 
@@ -145,7 +155,8 @@ impl Program for Controllers {
                 stall =
                     Some(self.task.stall("the controller process sends no heartbeat".to_owned(), silence));
             }
-            if silent_checks == SILENT_CHECKS_MAX {
+            if silent_checks == self.patience {
+                self.patience = (self.patience * 2).min(SILENT_CHECKS_MAX);
                 return Restart::Failed(format!("sent no heartbeat for {silence:?}"));
             }
             if self.current.as_ref().is_some_and(|current| current.ca != ca.current()) {
@@ -159,6 +170,7 @@ impl Program for Controllers {
         tracing::error!(reason, ?restart_in, "controller process stopped");
         let Some(current) = &self.current else { return };
         if let Ok(Some(suspect)) = Suspect::from_journal(&current.journal) {
+            self.patience = SILENT_CHECKS_KILLED;
             let set_aside = self.strikes.record(suspect.clone(), Instant::now());
             let Suspect { controller, key, .. } = suspect;
             tracing::warn!(controller, key, set_aside, "controller process stopped during a sync");

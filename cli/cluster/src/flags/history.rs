@@ -1,0 +1,55 @@
+//! The flags of `xebec master` and `xebec up` that set how much history is kept. The counterpart is etcd's
+//! `--auto-compaction-retention`.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use store::{Builder, Retention};
+
+use crate::flags::duration::duration;
+
+/// A paginated list may take this long, and needs its revision until then.
+const RETENTION_MIN: Duration = Duration::from_secs(300);
+/// The store's own hard limit, so that a longer retention alone does not raise the worst case.
+const SIZE_DEFAULT_MIB: u64 = 1024;
+/// The part of the storage quota that history can never take, as with the store's defaults.
+const LIVE_BYTES: u64 = 1 << 30;
+
+/// How much history the masters keep.
+#[derive(Args, Clone, Debug)]
+pub struct HistoryArgs {
+    /// Keep every revision for this long, such as 24h or 168h, for `xebec undo` and `xebec history`. Give all masters
+    /// the same value [default: at least 10m, and up to 1h within 512 MiB].
+    #[arg(long, value_name = "DURATION", value_parser = retention, help_heading = "History")]
+    pub history_retention: Option<Duration>,
+    /// Size of old values above which the oldest are dropped before their time. They are kept on disk, and are part of
+    /// every snapshot and backup [default: 1024].
+    #[arg(long, value_name = "MIB", requires = "history_retention", help_heading = "History")]
+    #[arg(value_parser = clap::value_parser!(u64).range(64..=8192))]
+    history_size: Option<u64>,
+}
+
+fn retention(text: &str) -> Result<Duration> {
+    let retention = duration(text).context("expected a duration such as 24h for a day or 168h for a week")?;
+    ensure!(retention >= RETENTION_MIN, "must be at least 5m, which lists and watches need");
+    Ok(retention)
+}
+
+impl HistoryArgs {
+    /// Sets the store's compaction policy, and a quota that has room for the history.
+    pub fn apply(&self, builder: Builder) -> Builder {
+        let Some(age) = self.history_retention else { return builder };
+        let bytes = self.history_size.unwrap_or(SIZE_DEFAULT_MIB) << 20;
+        let retention =
+            Retention { min_age: age, max_age: age, bytes, bytes_hard: bytes, revisions: u64::MAX };
+        builder.auto_compaction(Some(retention)).quota_bytes(bytes + LIVE_BYTES)
+    }
+
+    /// Returns the flags that are set, for the command line of a master.
+    pub fn to_args(&self) -> Vec<String> {
+        let retention = self.history_retention.map(|age| format!("--history-retention={}s", age.as_secs()));
+        let size = self.history_size.map(|mib| format!("--history-size={mib}"));
+        retention.into_iter().chain(size).collect()
+    }
+}
