@@ -1,6 +1,10 @@
 //! Rules about faults: a minority acknowledges nothing, and a remaining quorum keeps serving.
 
+use std::ops::Range;
+use std::time::Duration;
+
 use crate::history::{Action, Fault, History, Operation};
+use crate::starvation;
 use crate::verdict::{Finding, Highlight, Verdict};
 
 const SECOND: u64 = 1_000_000_000;
@@ -34,6 +38,14 @@ pub fn findings(history: &History) -> Vec<Finding> {
         findings.push(majority_serves(history));
     }
     findings
+}
+
+/// Returns the time from healing `fault` until every member served, unless a later fault prolonged it.
+pub fn recovery(history: &History, fault: &Fault) -> Option<Range<u64>> {
+    let recovered = fault.recovered?;
+    let prolongs =
+        |other: &Fault| other.recovered.is_some() && other.from < recovered && other.until > fault.until;
+    if history.faults.iter().any(prolongs) { None } else { Some(fault.until..recovered) }
 }
 
 fn invoked_during<'a>(history: &'a History, fault: &'a Fault) -> impl Iterator<Item = &'a Operation> {
@@ -98,21 +110,23 @@ fn majority_serves(history: &History) -> Finding {
         let mut served: Vec<u64> = served.filter_map(|write| write.returned).collect();
         served.sort_unstable();
         total += served.len();
-        verdict = verdict.and(|| judge_service(fault, &writes, &served));
+        verdict = verdict.and(|| judge_service(history, fault, &writes, &served));
     }
     Finding::new("the majority serves", format!("{total} writes during faults"), verdict)
 }
 
 /// Judges the `writes` that the majority got during a fault. `served` has the times of the acknowledgments, in order.
-fn judge_service(fault: &Fault, writes: &[&Operation], served: &[u64]) -> Verdict {
+fn judge_service(history: &History, fault: &Fault, writes: &[&Operation], served: &[u64]) -> Verdict {
     let Some(last) = writes.last() else {
         return Verdict::unknown(format!("the majority got no write during: {}", fault.description));
     };
-    let violation = |what: String, write: &Operation| {
-        Verdict::violation_by(format!("a quorum remained but {what}"), [highlight(fault), write.highlight()])
+    let violation = |what: String, write: &Operation, waited: Range<u64>| {
+        let what = format!("a quorum remained but {what}");
+        let violation = Verdict::violation_by(what, [highlight(fault), write.highlight()]);
+        starvation::missed_deadline(history, waited, Duration::from_nanos(STALL_MAX), violation)
     };
     if served.is_empty() {
-        return violation("acknowledged no write".to_owned(), last);
+        return violation("acknowledged no write".to_owned(), last, fault.from..fault.until);
     }
     let ends = served.iter().skip(1).chain([&fault.until]);
     for (from, until) in served.iter().zip(ends).filter(|(from, until)| *until - *from > STALL_MAX) {
@@ -122,6 +136,7 @@ fn judge_service(fault: &Fault, writes: &[&Operation], served: &[u64]) -> Verdic
             return violation(
                 format!("stopped acknowledging writes for {} s", (until - from) / SECOND),
                 write,
+                *from..*until,
             );
         }
     }
@@ -133,6 +148,7 @@ fn judge_service(fault: &Fault, writes: &[&Operation], served: &[u64]) -> Verdic
         Some(failed) if fault.until - fault.from > STALL_MAX => violation(
             format!("never served steadily: it acknowledged {} of {} writes", served.len(), writes.len()),
             failed,
+            fault.from..fault.until,
         ),
         _ => Verdict::unknown(format!(
             "too few writes show that the majority served during: {}",

@@ -73,6 +73,109 @@ pub struct History {
     /// Rules that the harness evaluated against the running system. They count toward the verdict.
     #[serde(default)]
     pub findings: Vec<Finding>,
+    /// The states of workers and pods according to the API, and of simulated members, in order.
+    #[serde(default)]
+    pub states: Vec<StateChange>,
+    /// The attempts of each named probe of an application, in order.
+    #[serde(default)]
+    pub probes: BTreeMap<String, Vec<ProbeSample>>,
+    /// Intervals during which a client or a pod acted as the only holder of something.
+    #[serde(default)]
+    pub tenures: Vec<Tenure>,
+    /// Disjoint intervals during which the host was too busy for a deadline to mean anything.
+    #[serde(default)]
+    pub starvation: Vec<Starvation>,
+    /// The rules that the run is designed to violate, each with the reason. They still count toward the verdict.
+    #[serde(default)]
+    pub expected_violations: BTreeMap<String, String>,
+}
+
+/// The state that a [`Subject`] has from some time on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StateChange {
+    /// The time at which the state was first seen.
+    pub at: u64,
+    /// Whose state it is.
+    pub subject: Subject,
+    /// The class of the state.
+    pub health: Health,
+    /// The state in a word or two, such as `Terminating`.
+    pub status: String,
+}
+
+/// What a [`StateChange`] is about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum Subject {
+    /// A member, which only the simulator can observe while it is down.
+    Member(u64),
+    /// A blocked link from one simulated member to another. It is gone once it is healed.
+    Link(u64, u64),
+    /// The named worker.
+    Worker(String),
+    /// A pod that is bound to a worker.
+    Pod {
+        /// The name, after `NAMESPACE/` unless that is `default`.
+        name: String,
+        /// The UID, which tells a StatefulSet's pod from its replacement.
+        uid: String,
+        /// The worker's name.
+        worker: String,
+    },
+}
+
+/// The class of a state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Health {
+    /// A pod that is pending or not ready.
+    Waiting,
+    /// Ready.
+    Ready,
+    /// A failed pod, a worker that is not ready, a member that does not run, or a blocked link.
+    Failed,
+    /// A pod that is terminating or has completed.
+    Stopping,
+    /// Deleted.
+    Gone,
+}
+
+/// One attempt of a probe.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProbeSample {
+    /// The invocation time.
+    pub called: u64,
+    /// The time of the response or the timeout.
+    pub returned: u64,
+    /// Why it failed, or `None` if it succeeded.
+    pub error: Option<String>,
+}
+
+/// An interval during which someone acted as the only holder of an identity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Tenure {
+    /// What was held, such as `the lock` or `db-0`.
+    pub identity: String,
+    /// Who held it, such as `client 3`. Different holders have different names.
+    pub holder: String,
+    /// The first time at which it was seen to act.
+    pub from: u64,
+    /// The last such time.
+    pub until: u64,
+}
+
+/// An interval during which the host's processes mostly waited for a resource.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Starvation {
+    /// The resource, such as `CPU`.
+    pub resource: String,
+    /// The start.
+    pub from: u64,
+    /// The end.
+    pub until: u64,
 }
 
 /// An injected fault and what must hold during it.
@@ -95,6 +198,15 @@ pub struct Fault {
     pub minority: Vec<u64>,
     /// Whether a quorum remained, which must acknowledge writes steadily during the fault.
     pub must_serve: bool,
+    /// The names of the workers that the fault was applied to.
+    #[serde(default)]
+    pub workers: Vec<String>,
+    /// The blocked links, as the names of the sending and the receiving member or worker.
+    #[serde(default)]
+    pub cut: Vec<(String, String)>,
+    /// The names of the members and workers that were killed or frozen.
+    #[serde(default)]
+    pub down: Vec<String>,
 }
 
 /// One line of narration.
@@ -107,6 +219,9 @@ pub struct Note {
     pub text: String,
     /// Whether the line starts a phase of the run.
     pub is_phase: bool,
+    /// Why it happened, in a sentence or two; may be empty.
+    #[serde(default)]
+    pub why: String,
 }
 
 /// A transaction in Elle's model. Every value is written at most once per key.

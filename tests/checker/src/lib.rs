@@ -9,7 +9,7 @@
 //!
 //! Further rules apply to what a history happens to record: [`cycles`] and [`sets`] to transactions, [`faults`]
 //! to partitions, [`store_leases`] to expiry and [`pods`] to controllers. [`import`] reads the histories of
-//! Jepsen and Porcupine.
+//! Jepsen and Porcupine. Harnesses judge applications with [`probes`] and [`tenures`], and deadlines with [`starvation`].
 //!
 //! # Invariants
 //! - The checker links no store code and derives its rules from the store's guarantees, so that it cannot
@@ -20,6 +20,7 @@
 //! # Non-goals
 //! Running workloads (see the `sim` and `drill` crates), and transactions that span several revisions.
 
+pub mod availability;
 pub mod cycles;
 mod edn;
 pub mod faults;
@@ -29,20 +30,23 @@ pub mod key_history;
 mod matching;
 pub mod members;
 pub mod pods;
+pub mod probes;
 pub mod registers;
 pub mod replay;
 mod serial_order;
 pub mod sets;
+pub mod starvation;
 pub mod store_leases;
+pub mod tenures;
 pub mod verdict;
 pub mod watches;
 pub mod wgl;
 pub mod witness;
 
 pub use history::{
-    Action, Condition, Fault, History, KeyChange, KeyHistoryLog, Kv, LeaseClaim, Note, Operation, Outcome,
-    PodChange, PodEvent, ReplicaSample, Span, Status, Step, StoreLease, Transaction, WatchEvent, WatchItem,
-    WatchLog, Write,
+    Action, Condition, Fault, Health, History, KeyChange, KeyHistoryLog, Kv, LeaseClaim, Note, Operation,
+    Outcome, PodChange, PodEvent, ProbeSample, ReplicaSample, Span, Starvation, StateChange, Status, Step,
+    StoreLease, Subject, Tenure, Transaction, WatchEvent, WatchItem, WatchLog, Write,
 };
 pub use replay::Replay;
 pub use verdict::{Finding, Highlight, Verdict};
@@ -119,7 +123,7 @@ pub fn findings(history: &History) -> Vec<Finding> {
     rule("transactions are strictly serializable", transactions.len(), "transactions", &|| {
         cycles::check(transactions)
     });
-    rule("no set element is lost", sets.len(), "adds and reads", &|| sets::check(sets));
+    rule(sets::RULE, sets.len(), "adds and reads", &|| sets::check(sets));
     rule("store leases expire on time", history.store_leases.len(), "leases", &|| {
         store_leases::check(history)
     });

@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::history::{Status, Step, Transaction};
 use crate::verdict::Verdict;
 
+/// The name of the rule that [`check`] decides.
+pub const RULE: &str = "no set element is lost";
+
 /// Checks that a read contains every element that was acknowledged or read before it began, each only once, and
 /// no element whose add was rejected or had not begun.
 pub fn check(transactions: &[Transaction]) -> Verdict {

@@ -1,6 +1,9 @@
 //! Checks that store leases expire neither early nor late.
 
+use std::time::Duration;
+
 use crate::history::{History, StoreLease};
+use crate::starvation;
 use crate::verdict::{Highlight, Verdict};
 
 /// How long after its TTL a lease may still exist on a healthy cluster, in nanoseconds. etcd adds an election
@@ -10,6 +13,7 @@ pub const GRACE: u64 = 5_000_000_000;
 /// A lease must last for its TTL from its last acknowledged renewal. It must be gone [`GRACE`] after its TTL,
 /// counted from the last renewal, leader change or recovery from a fault, since a new leader restarts all TTLs.
 pub fn check(history: &History) -> Verdict {
+    let mut verdict = Verdict::Pass;
     for lease in &history.store_leases {
         let StoreLease { client, ttl, renewed, abandoned, present, absent } = *lease;
         let at = |from: u64, until: u64, text: &str| Highlight {
@@ -35,17 +39,19 @@ pub fn check(history: &History) -> Verdict {
         let start = elections.chain(recoveries).fold(abandoned, u64::max);
         let due = start.saturating_add(ttl);
         if present > due.saturating_add(GRACE) {
-            return Verdict::violation_by(
+            let late = Verdict::violation_by(
                 format!("a lease outlived its TTL by {} ms", (present - due) / 1_000_000),
                 [
                     at(start, due, "TTL without a renewal or fault"),
                     at(present, present, "its key still exists"),
                 ],
             );
+            let grace = Duration::from_nanos(GRACE);
+            verdict = verdict.and(|| starvation::missed_deadline(history, due..present, grace, late));
         }
     }
     if history.store_leases.iter().all(|lease| lease.absent.is_none()) {
-        return Verdict::unknown("no lease was seen to expire");
+        return verdict.and(|| Verdict::unknown("no lease was seen to expire"));
     }
-    Verdict::Pass
+    verdict
 }

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use checker::Finding;
+use checker::{Fault, Finding};
 use store_api::{Command, LogIndex, MemberId, StoreLeaseId};
 use store_mvcc::SnapshotReader;
 
@@ -24,6 +24,17 @@ const FRAME_BYTES: usize = 1000;
 pub(crate) async fn run(cluster: &Cluster, operator: &mut Operator) -> Result<(), Finding> {
     let world = cluster.world();
     let victim = world.rng("divergence").one_of(&cluster.members());
+    let fault = Fault {
+        nemesis: "Divergence".to_owned(),
+        description: format!("kill member {} and forge its snapshot, if it has one", victim.0),
+        from: cluster.recorder.now(),
+        members: vec![victim.0],
+        ..Fault::default()
+    };
+    cluster.recorder.fault(
+        fault,
+        "Members compare hashes of their state, and one that a majority contradicts must stop.",
+    );
     cluster.kill(victim, Crash::Process);
     if let Some((path, other)) = forge_snapshot(cluster, victim).await {
         cluster.mark_diverged(victim);

@@ -146,7 +146,26 @@ async fn cause_lapses(cluster: &Cluster) {
 /// Checks that each member of `quorum` serves, and records the lifetimes of store leases.
 async fn check(cluster: &Cluster, quorum: &[MemberId], condition: &str) -> Result<(), Finding> {
     record(format_args!("liveness phase: {condition}"));
-    let (from, mut client) = (cluster.recorder.now(), Client::new(cluster));
+    let from = cluster.recorder.now();
+    let served = await_service(cluster, quorum, condition).await;
+    cluster.recorder.fault(
+        Fault { nemesis: "Liveness".to_owned(), description: condition.to_owned(), from, ..Fault::default() },
+        "This is not healed before the check: a quorum (a majority) must be enough to serve.",
+    );
+    served?;
+    cluster.recorder.mark_recovered();
+    join_all((0..LEASES).map(|number| async move {
+        if let Some(mut lease) = Lease::grant(cluster, quorum.to_vec()).await {
+            lease.keep_alive(if number == 0 { Duration::from_secs(2) } else { Duration::ZERO }).await;
+            lease.await_expiry().await;
+        }
+    }))
+    .await;
+    Ok(())
+}
+
+async fn await_service(cluster: &Cluster, quorum: &[MemberId], condition: &str) -> Result<(), Finding> {
+    let mut client = Client::new(cluster);
     let mut retry = cluster.retry(PROGRESS_TIMEOUT);
     for id in quorum {
         while !(client.put_on(*id).await && client.read_on(*id).await) {
@@ -156,16 +175,6 @@ async fn check(cluster: &Cluster, quorum: &[MemberId], condition: &str) -> Resul
             }
         }
     }
-    let (nemesis, description, until) = ("Liveness".to_owned(), condition.to_owned(), cluster.recorder.now());
-    cluster.recorder.history().faults.push(Fault { nemesis, description, from, until, ..Fault::default() });
-    cluster.recorder.mark_recovered();
-    join_all((0..LEASES).map(|number| async move {
-        if let Some(mut lease) = Lease::grant(cluster, quorum.to_vec()).await {
-            lease.keep_alive(if number == 0 { Duration::from_secs(2) } else { Duration::ZERO }).await;
-            lease.await_expiry().await;
-        }
-    }))
-    .await;
     Ok(())
 }
 

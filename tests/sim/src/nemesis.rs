@@ -62,14 +62,16 @@ impl Injector {
         record(format_args!("{fault}"));
         let from = self.cluster.recorder.now();
         let result = self.inject(fault.kind).await;
-        self.cluster.recorder.history().faults.push(Fault {
+        let (what, why) = fault.kind.explain();
+        let victims: Vec<String> = self.victims.iter().map(|id| format!(", member {}", id.0)).collect();
+        let injected = Fault {
             nemesis: format!("{:?}", fault.kind),
-            description: fault.to_string(),
+            description: format!("{what} (no. {}{})", fault.number, victims.concat()),
             from,
-            until: self.cluster.recorder.now(),
             members: self.victims.iter().map(|id| id.0).collect(),
             ..Fault::default()
-        });
+        };
+        self.cluster.recorder.fault(injected, why);
         result
     }
 

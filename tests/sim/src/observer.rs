@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use checker::{LeaseClaim, ReplicaSample};
+use checker::{Health, LeaseClaim, ReplicaSample, StateChange, Subject};
 use store_api::{MemberId, MemberRole, StoreHandle};
 
 use crate::cluster::Cluster;
@@ -18,7 +18,11 @@ const HASH_EVERY: u64 = 8;
 pub(crate) async fn observe(cluster: Cluster) {
     let recorder = &cluster.recorder;
     let mut claims: BTreeMap<MemberId, LeaseClaim> = BTreeMap::new();
+    let mut topology = Topology::new();
     for tick in 0_u64.. {
+        if tick.is_multiple_of(HASH_EVERY) {
+            topology = record_topology(&cluster, &topology);
+        }
         for id in cluster.members() {
             let store = cluster.handle(id);
             let claim = store.as_ref().and_then(|store| claim(id, store, recorder.now()));
@@ -31,6 +35,36 @@ pub(crate) async fn observe(cluster: Cluster) {
         }
         cluster.sleep(SAMPLE_INTERVAL).await;
     }
+}
+
+/// The members and the blocked links.
+type Topology = BTreeMap<Subject, Health>;
+
+/// Records how the topology differs from `before`, for the report, and returns it.
+fn record_topology(cluster: &Cluster, before: &Topology) -> Topology {
+    let (members, ready) = (cluster.members(), cluster.ready());
+    let mut now = Topology::new();
+    for id in &members {
+        now.insert(Subject::Member(id.0), if ready.contains(id) { Health::Ready } else { Health::Failed });
+        for other in members.iter().filter(|other| !cluster.world().net().reaches(*id, **other)) {
+            now.insert(Subject::Link(id.0, other.0), Health::Failed);
+        }
+    }
+    let at = cluster.recorder.now();
+    let mut history = cluster.recorder.history();
+    let added = now.keys().filter(|subject| !before.contains_key(subject));
+    for subject in before.keys().chain(added).filter(|subject| before.get(subject) != now.get(subject)) {
+        let (health, status) = match now.get(subject) {
+            Some(Health::Ready) => (Health::Ready, "up"),
+            Some(health) => (*health, "down"),
+            None => (Health::Gone, "gone"),
+        };
+        history.states.push(StateChange { at, subject: subject.clone(), health, status: status.to_owned() });
+        if let Subject::Member(id) = subject {
+            history.members.insert(*id, format!("member {id}"));
+        }
+    }
+    now
 }
 
 fn claim(id: MemberId, store: &StoreHandle, now: u64) -> Option<LeaseClaim> {

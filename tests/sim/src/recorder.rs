@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use checker::{
-    Action, Finding, History, KeyChange, KeyHistoryLog, Kv, Operation, Outcome, WatchEvent, WatchItem,
+    Action, Fault, Finding, History, KeyChange, KeyHistoryLog, Kv, Note, Operation, Outcome, WatchEvent,
+    WatchItem,
 };
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
@@ -48,6 +49,24 @@ impl Recorder {
     pub(crate) async fn join_clients(&self) {
         let tasks = std::mem::take(&mut *self.lingering.lock());
         join_all(tasks).await;
+    }
+
+    /// Starts a phase of the report.
+    pub(crate) fn phase(&self, title: &str) {
+        let note = Note { at: self.now(), text: title.to_owned(), why: String::new(), is_phase: true };
+        self.history().notes.push(note);
+    }
+
+    /// Narrates an event and its reason.
+    pub(crate) fn step(&self, at: u64, text: impl Into<String>, why: &str) {
+        self.history().notes.push(Note { at, text: text.into(), why: why.to_owned(), is_phase: false });
+    }
+
+    /// Records a fault that ends now, and why the store must survive it.
+    pub(crate) fn fault(&self, fault: Fault, why: &str) {
+        self.step(fault.from, format!("fault: {}", fault.description), why);
+        let until = self.now();
+        self.history().faults.push(Fault { until, ..fault });
     }
 
     /// Records that the cluster has recovered from all faults so far.

@@ -53,6 +53,12 @@ pub(crate) fn run(seed: u64, options: &SeedOptions) -> SeedReport {
 
 async fn simulate(world: World, parameters: Parameters, schedule: Vec<ScheduledFault>) -> History {
     let cluster = Cluster::new(world.clone(), parameters);
+    cluster.recorder.phase("Inject faults while clients read and write");
+    cluster.recorder.step(
+        0,
+        format!("{} members start on an unreliable network", parameters.voters),
+        "Even between faults, some messages are lost, late or duplicated, and a client may wait for its timeout.",
+    );
     cluster.members().into_iter().for_each(|id| cluster.start(id));
     world.spawn(observer::observe(cluster.clone()));
     let watchers = Watcher::all(parameters.auto_compacts);
@@ -96,6 +102,7 @@ async fn run_phases(
     join_all(tasks).await;
     injected?;
 
+    cluster.recorder.phase("Heal everything, and let the members converge");
     let revision = converge(cluster, watchers).await?;
     cluster.recorder.mark_recovered();
     cluster.recorder.join_clients().await;
@@ -103,10 +110,13 @@ async fn run_phases(
         wait_for_compaction(cluster, revision).await?;
     }
     if parameters.diverges {
+        cluster.recorder.phase("Make one member diverge");
         divergence::run(cluster, &mut *operator.lock().await).await?;
         converge(cluster, watchers).await?;
     }
+    cluster.recorder.phase("Keep one adverse condition in place");
     liveness::run(cluster, &mut *operator.lock().await, watchers).await?;
+    cluster.recorder.phase("Heal again");
     converge(cluster, watchers).await
 }
 
@@ -137,6 +147,11 @@ async fn converge(cluster: &Cluster, watchers: &[Watcher]) -> Result<Revision, F
     }
     while retry.attempt().await {
         if let Some(revision) = converged_revision(cluster, watchers).await {
+            cluster.recorder.step(
+                cluster.recorder.now(),
+                format!("all members serve, and agree on revision {revision}"),
+                "Each follows the leader of the highest term, and has copied the log entries that it missed.",
+            );
             return Ok(revision);
         }
     }

@@ -33,6 +33,57 @@ pub(crate) enum FaultKind {
     MembershipChange,
 }
 
+impl FaultKind {
+    /// Returns what the fault does, and why the store must survive it.
+    pub(crate) fn explain(self) -> (&'static str, &'static str) {
+        const DURABLE: &str = "Without a quorum (a majority) nothing is written. Nothing acknowledged may be lost, \
+            because a quorum had it on disk first.";
+        const ONE_LOST: &str =
+            "A write needs only a quorum (a majority), so the others can go on without this member.";
+        const HANDOVER: &str =
+            "A leader gives up its lease before it hands over, so the next term can start at once.";
+        const DEPOSED: &str = "A leader that does not hear from a quorum (a majority) loses its lease before the \
+            others may elect a new one in a higher term.";
+        const SLOW: &str = "A write is acknowledged only once a quorum (a majority) has synced it to disk.";
+        const REBUILT: &str = "Old revisions can be rebuilt from the snapshot and the log.";
+        const CHECKSUMS: &str =
+            "Checksums must reveal the damage, and the rest of the quorum still has the data.";
+        match self {
+            FaultKind::CrashAll => ("crash all members", DURABLE),
+            FaultKind::CrashMost => ("crash a majority", DURABLE),
+            FaultKind::CrashOne => ("crash a member", ONE_LOST),
+            FaultKind::CrashTwice => ("crash all members, and again as they recover", DURABLE),
+            FaultKind::Restart => ("restart a member", HANDOVER),
+            FaultKind::Transfer => ("transfer the leadership", HANDOVER),
+            FaultKind::Pause => ("pause a member", DEPOSED),
+            FaultKind::Partition => ("partition the network", DEPOSED),
+            FaultKind::LossyLinks => (
+                "lose, delay and duplicate messages",
+                "Members retry, and a write's ID makes it apply only once.",
+            ),
+            FaultKind::ClockJump => {
+                ("step a wall clock", "Leases run on a monotonic clock, which does not jump.")
+            }
+            FaultKind::StalledDisk => ("stall a disk", SLOW),
+            FaultKind::SlowDisks => ("slow down all disks", SLOW),
+            FaultKind::FullDisk => ("fill a disk", SLOW),
+            FaultKind::IoErrors => ("make a disk fail", ONE_LOST),
+            FaultKind::DamagedHistory => ("damage the database of old revisions", REBUILT),
+            FaultKind::FullHistory => ("fill the database of old revisions", REBUILT),
+            FaultKind::BitFlip => ("flip a bit on disk", CHECKSUMS),
+            FaultKind::MisdirectedWrite => ("misdirect a disk write", CHECKSUMS),
+            FaultKind::DamageWhileStopped => ("damage a stopped member's files", CHECKSUMS),
+            FaultKind::WriteBurst => {
+                ("send a burst of writes", "The leader batches them, and must keep one order.")
+            }
+            FaultKind::MembershipChange => (
+                "change the membership",
+                "A new member counts toward the quorum only once it has copied the log.",
+            ),
+        }
+    }
+}
+
 /// The relative frequency of each kind, before a seed scales it.
 const WEIGHTS: [(FaultKind, u64); 21] = [
     // Only a crash of all members exposes data that no disk had synced.

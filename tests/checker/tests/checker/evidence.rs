@@ -87,6 +87,8 @@ fn majority_must_serve_steadily() {
     check_violation(&during(300, |tick| tick < 50), "stopped acknowledging writes for 25 s");
     check_unknown(&during(40, |tick| tick == 20), "too few writes");
     check_unknown(&during(0, |_| true), "the majority got no write");
+    let starvation = vec![checker::Starvation { resource: "CPU".into(), from: 0, until: 30_000_000_000 }];
+    check_unknown(&History { starvation, ..during(300, |tick| tick < 50) }, "starved of CPU");
 }
 
 #[test]

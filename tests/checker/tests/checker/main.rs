@@ -1,5 +1,6 @@
 //! Tests the checker on known valid and invalid histories.
 
+mod applications;
 mod build;
 mod evidence;
 mod import;
