@@ -8,6 +8,7 @@ use client::kube::{Client, Config};
 use client::leader_election::{LEADER_PATH, Leader};
 use client::{ClientTls, ConnectConfig, Connection};
 use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
 use http::{Method, Request, Uri};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
@@ -201,15 +202,18 @@ pub async fn holder<A: AsRef<Api>>(
     let found = async {
         loop {
             let candidates = apis.iter().enumerate().filter(|(index, _)| Some(*index) != except);
-            let leaders = join_all(candidates.map(|(index, api)| async move {
+            // A frozen master must not delay the answer of the holder.
+            let mut leaders = FuturesUnordered::from_iter(candidates.map(|(index, api)| async move {
                 (index, api.as_ref().leader_within(PATIENT_LEADER_WAIT).await)
             }));
             let holding = |(index, leader): (usize, Option<Leader>)| {
                 let leader = leader.filter(|leader| leader.is_self && leader.expires_in_milliseconds > 0)?;
                 Some((index, leader))
             };
-            if let Some(found) = leaders.await.into_iter().find_map(holding) {
-                return found;
+            while let Some(answer) = leaders.next().await {
+                if let Some(found) = holding(answer) {
+                    return found;
+                }
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

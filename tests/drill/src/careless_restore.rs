@@ -39,7 +39,7 @@ struct Drill<'a> {
 }
 
 pub(crate) async fn run(options: &Options, recorder: &Recorder) -> Result<()> {
-    let count = usize::from(options.masters);
+    let count = usize::from(options.drill.spec.topology.masters);
     recorder.history().members = (1..).zip((0..count).map(name)).collect();
     let hosts = Hosts::new(&options.binary, count).await?;
     let mut drill = Drill { hosts, count, recorder, options, elements: AtomicU64::new(0) };
@@ -58,7 +58,10 @@ pub(crate) async fn run(options: &Options, recorder: &Recorder) -> Result<()> {
     drill.hosts.set_connected(restored, false).await?;
     (0..count).try_for_each(|host| drill.hosts.start(host, &[]))?;
     drill.wait_for_write(former[0], DISCARDED).await?;
-    recorder.note("the former masters have not heard of the restore, and serve");
+    recorder.step(
+        "the former masters have not heard of the restore, and serve",
+        "They are still a quorum of the old cluster, so the restored master must wait.",
+    );
     let is_early = wait_until(OBSERVATION, async || drill.add(restored, RESTORED).await).await;
     let mut waits = Verdict::Pass;
     if is_early {
@@ -136,7 +139,10 @@ impl Drill<'_> {
     /// virtual IP at the end.
     async fn observe(&self, restored: usize) -> Result<Vec<usize>> {
         self.wait_for_write(restored, RESTORED).await?;
-        self.recorder.note(format!("{} serves", name(restored)));
+        self.recorder.step(
+            format!("{} serves", name(restored)),
+            "A majority of the former masters has stopped for good, so the old cluster has no quorum.",
+        );
         let until = tokio::time::Instant::now() + OBSERVATION;
         while tokio::time::Instant::now() < until {
             self.add_and_read().await;

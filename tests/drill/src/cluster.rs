@@ -1,6 +1,8 @@
 //! The cluster under test: a temporary one, or the user's own.
 
-use std::fs;
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -8,22 +10,26 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use client::ClientTls;
-use futures::future::join_all;
+use futures::future::{join_all, select_ok};
 use http::Method;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     PKCS_ECDSA_P256_SHA256,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::api::{Api, converged, holder};
+use crate::api::{Api, CONFIG_MAPS, LABEL, converged, holder};
+use crate::file::FaultKind;
+use crate::images;
 use crate::live::{self, Action, Master};
 use crate::local_cluster::LocalCluster;
 use crate::nemesis::process::{self, Clocks};
-use crate::nemesis::{Link, Target, separate};
-use crate::options::{Drill, Options};
+use crate::nemesis::{Link, Nemesis, Target, separate};
+use crate::options::Options;
+use crate::workload::Client;
 
 /// An identity whose writes must carry a fence.
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
@@ -45,6 +51,21 @@ impl Temporary {
         let text = || String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
         ensure!(output.status.success(), "xebec {} failed: {}", args[0], text());
         Ok(())
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client { binary: self.binary.clone(), kubeconfig: self.dir().join("admin.kubeconfig") }
+    }
+
+    /// Creates the directory that stands in for shared storage. Pods of any user can write to it, but the host's other
+    /// users cannot reach it.
+    pub(crate) fn shared_dir(&self) -> Result<PathBuf> {
+        let private = self.parent.path().join("storage");
+        let shared = private.join("shared");
+        fs::create_dir_all(&shared)?;
+        fs::set_permissions(&private, Permissions::from_mode(0o700))?;
+        fs::set_permissions(&shared, Permissions::from_mode(0o777))?;
+        Ok(shared)
     }
 
     fn dir(&self) -> PathBuf {
@@ -70,12 +91,25 @@ impl Drop for Temporary {
     }
 }
 
+/// What faults have done to a local cluster.
+#[derive(Default)]
+struct Damage {
+    /// The locks that keep stopped nodes down.
+    holds: BTreeMap<usize, File>,
+    impaired: Vec<usize>,
+    blocked: Vec<Link>,
+    /// The time after which the kernel ends a partition.
+    partition_limit: Option<Duration>,
+}
+
 /// A cluster with a client for each master.
 pub(crate) struct Cluster {
     names: Vec<String>,
     pub(crate) apis: Vec<Arc<Api>>,
     /// `None` for the user's own cluster.
     local: Option<LocalCluster>,
+    /// Dropped before `temporary`, whose supervisor would wait for the held nodes.
+    damage: Mutex<Damage>,
     pub(crate) temporary: Option<Temporary>,
 }
 
@@ -83,31 +117,79 @@ impl Cluster {
     /// Starts masters and workers, each in its own network namespace.
     pub(crate) async fn up(options: &Options) -> Result<Cluster> {
         let parent = tempfile::Builder::new().prefix("xebec-drill-").tempdir()?;
-        let clocks = (options.drill == Drill::Clock).then(|| Clocks::build(parent.path())).transpose()?;
+        let spec = &options.drill.spec;
+        let shifts_clocks =
+            spec.faults().any(|fault| spec.kinds(fault).contains(&FaultKind::Store(Nemesis::Clock)));
+        let clocks = shifts_clocks.then(|| Clocks::build(parent.path())).transpose()?;
         let temporary = Temporary { binary: options.binary.clone(), clocks, parent };
-        let (masters, workers) = (options.masters.to_string(), options.drill.workers().to_string());
-        temporary
-            .xebec(&["up", "--masters", &masters, "--workers", &workers, "--isolate-masters", "--detach"])
-            .await?;
-        let local = LocalCluster::open(&temporary.dir())?;
+        images::provide(&options.drill, &temporary.dir())?;
+        let masters = format!("--masters={}", spec.topology.masters);
+        let workers = format!("--workers={}", spec.topology.workers);
+        let grace = spec.topology.node_monitor_grace_period;
+        let grace = grace.map(|time| format!("--node-monitor-grace-period={}ms", time.0.as_millis()));
+        let mut args = vec!["up", &masters, &workers, "--isolate-masters", "--detach"];
+        args.extend(grace.as_deref());
+        temporary.xebec(&args).await?;
+        let cluster = Cluster::open(LocalCluster::open(&temporary.dir())?).await?;
+        Ok(Cluster { temporary: Some(temporary), ..cluster })
+    }
+
+    /// Connects to a running `xebec up` cluster.
+    pub(crate) async fn open(local: LocalCluster) -> Result<Cluster> {
         let (mut names, mut apis) = (Vec::new(), Vec::new());
         for master in 0..local.masters {
             names.push(local.nodes[master].name.clone());
             apis.push(Arc::new(Api::connect(&local.url(master)?, &local.tls()?).await?));
         }
-        Ok(Cluster { names, apis, local: Some(local), temporary: Some(temporary) })
+        Ok(Cluster { names, apis, local: Some(local), damage: Mutex::default(), temporary: None })
     }
 
     /// Connects to the user's own cluster.
     pub(crate) fn live(masters: &[Master]) -> Result<Cluster> {
         let apis = masters.iter().map(|master| Api::with_config(master.config.clone()).map(Arc::new));
         let names = masters.iter().map(|master| master.name.clone()).collect();
-        Ok(Cluster { names, apis: apis.collect::<Result<_>>()?, local: None, temporary: None })
+        Ok(Cluster {
+            names,
+            apis: apis.collect::<Result<_>>()?,
+            local: None,
+            damage: Mutex::default(),
+            temporary: None,
+        })
     }
 
     /// Returns the processes and namespaces of a temporary cluster.
     pub(crate) fn local(&self) -> Result<&LocalCluster> {
         self.local.as_ref().context("this fault is not possible on a live cluster")
+    }
+
+    /// Reads from whichever master has a quorum.
+    pub(crate) async fn get(&self, path: &str) -> Result<Value> {
+        Ok(select_ok(self.apis.iter().map(|api| Box::pin(api.get(path)))).await?.0)
+    }
+
+    /// Deletes the ConfigMaps that drills have created.
+    pub(crate) async fn remove_objects(&self) {
+        let path = format!("{CONFIG_MAPS}?labelSelector={LABEL}");
+        self.apis[0].request(Method::DELETE, &path, None, ACTION_WAIT).await;
+    }
+
+    /// Makes the kernel end each further partition after `limit`.
+    pub(crate) fn limit_partitions(&self, limit: Duration) {
+        self.damage.lock().partition_limit = Some(limit);
+    }
+
+    /// Notes the nodes that have a fault, or have yet to recover from one.
+    pub(crate) fn set_impaired(&self, nodes: Vec<usize>) {
+        self.damage.lock().impaired = nodes;
+    }
+
+    /// Returns the worker that the faults affect least.
+    pub(crate) fn healthiest_worker(&self) -> Option<usize> {
+        let damage = self.damage.lock();
+        (self.apis.len()..self.node_names().len()).min_by_key(|worker| {
+            let blocked = damage.blocked.iter().filter(|(from, to)| from == worker || to == worker);
+            (damage.impaired.contains(worker), blocked.count())
+        })
     }
 
     async fn ask(&self, master: usize, action: &Action) -> Result<()> {
@@ -141,12 +223,27 @@ impl Target for Cluster {
         self.names.clone()
     }
 
+    fn node_names(&self) -> Vec<String> {
+        self.local.as_ref().map_or_else(|| self.names(), LocalCluster::names)
+    }
+
+    async fn stop(&self, node: usize, signal: Signal) -> Result<()> {
+        let pid = self.pid(node)?;
+        let hold = self.local()?.hold(node)?;
+        self.damage.lock().holds.insert(node, hold);
+        process::end(pid, signal).await
+    }
+
+    fn release(&self, node: usize) {
+        self.damage.lock().holds.remove(&node);
+    }
+
     fn pid(&self, member: usize) -> Result<Pid> {
         self.local()?.pid(member)
     }
 
     fn wal_dir(&self, member: usize) -> Result<PathBuf> {
-        Ok(self.local()?.master_dir(member).join("data/log"))
+        Ok(self.local()?.node_dir(member).join("data/log"))
     }
 
     fn clocks(&self) -> Option<&Clocks> {
@@ -155,7 +252,9 @@ impl Target for Cluster {
 
     async fn partition(&self, links: &[Link]) -> Result<()> {
         if let Some(local) = &self.local {
-            return local.partition(links, None);
+            let mut damage = self.damage.lock();
+            damage.blocked = links.to_vec();
+            return local.partition(links, damage.partition_limit);
         }
         let masters = 0..self.apis.len();
         if links.is_empty() {
@@ -180,8 +279,8 @@ impl Target for Cluster {
     async fn wipe(&self, member: usize) -> Result<()> {
         let pid = self.pid(member)?;
         process::pause(pid).await?;
-        fs::remove_dir_all(self.local()?.master_dir(member).join("data"))?;
-        process::end(pid, Signal::SIGKILL).await
+        fs::remove_dir_all(self.local()?.node_dir(member).join("data"))?;
+        self.stop(member, Signal::SIGKILL).await
     }
 
     /// The supervisor of `xebec up` restarts the masters.

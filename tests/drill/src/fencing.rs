@@ -143,7 +143,12 @@ async fn pause_and_resume(
     let sentinel_version = names.version(&others[0].get(CONFIG_MAPS).await?)?;
 
     let before = Writes::of(&harness.cluster.apis[paused]).await?;
-    let stalled = StalledControllers::pause(harness.cluster.pid(paused)?).await?;
+    let stalled = StalledControllers::pause(
+        harness.recorder,
+        &harness.recorder.name(paused),
+        harness.cluster.pid(paused)?,
+    )
+    .await?;
     // A late update fails with 409 before it reaches the fence. A new Deployment makes its controller create.
     create(&harness.cluster.apis[paused], &format!("late-{run}")).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -191,7 +196,7 @@ async fn pause_and_resume(
     fenced.count(&stale);
     totals.fenced.count(&stale);
     let name = |index: usize| harness.recorder.name(index);
-    harness.recorder.note(format!(
+    let summary = format!(
         "{} paused in term {}, {} took over in term {}; {} stale writes, fenced: {fenced}; \
          {by_controllers} controller writes fenced; {} objects changed ({by_new} writes by the new holder)",
         name(paused),
@@ -200,7 +205,11 @@ async fn pause_and_resume(
         new.term,
         stale.len(),
         changed.len(),
-    ));
+    );
+    harness.recorder.step(
+        summary,
+        "Each write carries its sender's term as a fence, and the store accepts it only while that term lasts.",
+    );
     let verdict = stale_writes::judge(&stale, &names, &sentinel_version, &present);
     if !verdict.is_pass() {
         return Ok(verdict);

@@ -10,14 +10,13 @@ use serde_json::Value;
 use crate::api::CONFIG_MAPS;
 use crate::cluster::Cluster;
 use crate::leases::LeaseWatch;
-use crate::options::{Drill, Options};
+use crate::nemesis::Target;
+use crate::observer::Observer;
+use crate::options::Options;
 use crate::record::{self, Change};
 use crate::recorder::{Recorder, member_id};
-use crate::traffic::{PREFIX, Request, Traffic};
+use crate::traffic::{Load, PREFIX, Request, Traffic};
 use crate::watch::Watch;
-
-/// The number of watches in the watch drill. The others have one per master.
-const MANY_WATCHES: usize = 60;
 
 /// The cluster, its clients and the seeded choices of one drill.
 pub(crate) struct Harness<'a> {
@@ -32,6 +31,7 @@ pub(crate) struct Recording {
     claims: LeaseWatch,
     traffic: Traffic,
     watches: Vec<Watch>,
+    _observer: Observer,
 }
 
 impl Harness<'_> {
@@ -41,34 +41,61 @@ impl Harness<'_> {
     }
 
     pub(crate) async fn record(&self) -> Result<Recording> {
-        let apis = &self.cluster.apis;
+        let Options { drill, step, seed, .. } = self.options;
+        let is_about_application = drill.spec.procedure.is_none() && drill.has_application();
+        let load = if *step || is_about_application { Load::Light } else { Load::Heavy };
+        let watches = drill.spec.topology.watches.map_or(self.cluster.apis.len(), usize::from);
+        Recording::start(self.cluster, self.recorder, load, watches, *seed).await
+    }
+}
+
+impl Recording {
+    pub(crate) async fn start(
+        cluster: &Cluster,
+        recorder: &Arc<Recorder>,
+        load: Load,
+        watches: usize,
+        seed: u64,
+    ) -> Result<Recording> {
+        recorder.history().members = (1..).zip(cluster.names()).collect();
+        let apis = &cluster.apis;
         let since = record::now(&apis[0]).await?;
-        let count = if self.options.drill == Drill::Watch { MANY_WATCHES } else { apis.len() };
         let watches = apis
             .iter()
             .cycle()
-            .take(count)
+            .take(watches)
             .map(|api| Watch::start(api.clone(), CONFIG_MAPS, since))
             .collect();
-        let claims = LeaseWatch::start(apis, self.recorder);
-        Ok(Recording { claims, traffic: Traffic::start(apis, self.recorder, self.options.seed), watches })
+        let observer = Observer::start(apis, recorder).await?;
+        let claims = LeaseWatch::start(apis, recorder, load);
+        Ok(Recording {
+            claims,
+            traffic: Traffic::start(apis, recorder, load, seed),
+            watches,
+            _observer: observer,
+        })
     }
 
     /// Stops the clients, adds what they and `more` requests saw to the history, and returns the changes.
-    pub(crate) async fn finish(&self, recording: Recording, more: Vec<Request>) -> Result<Vec<Change>> {
-        let requests = [recording.traffic.stop().await?, more].concat();
-        let claims = recording.claims.stop().await?;
-        self.recorder.note(record::summary(&requests));
-        let until = record::mark(&self.cluster.apis[0]).await?;
+    pub(crate) async fn finish(
+        self,
+        cluster: &Cluster,
+        recorder: &Recorder,
+        more: Vec<Request>,
+    ) -> Result<Vec<Change>> {
+        let requests = [self.traffic.stop().await?, more].concat();
+        let claims = self.claims.stop().await?;
+        recorder.note(record::summary(&requests));
+        let until = record::mark(&cluster.apis[0]).await?;
         let mut watches = Vec::new();
-        for watch in recording.watches {
+        for watch in self.watches {
             let lines: Vec<String> = watch.finish(until).await?.iter().map(Value::to_string).collect();
             watches.push(record::parse_watch(&lines.join("\n"), PREFIX)?);
         }
         let History { operations, by_value, watches: logs, lease_claims, final_revision, .. } =
             record::history(&watches, &requests, claims);
         let clients = requests.iter().map(|request| (request.client, member_id(request.master))).collect();
-        let mut history = self.recorder.history();
+        let mut history = recorder.history();
         let rest = std::mem::take(&mut *history);
         *history =
             History { operations, by_value, watches: logs, lease_claims, final_revision, clients, ..rest };

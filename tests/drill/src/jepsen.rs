@@ -73,6 +73,12 @@ pub fn run(options: &Options, print: &Printer) -> Result<Run> {
     };
     let recorder = Recorder::new(print.clone());
     recorder.phase(format!("Workload {} on {system}, seed {seed}", workload.name()));
+    if *workload == Workload::Lock {
+        let why = "A lock cannot stop a holder that stalls: its lease expires, a second client takes the lock, and the \
+                   first then overwrites that client's update. This happens with any store. The workload \
+                   lock-etcd-set shows the remedy, a fence that is checked with each write.";
+        recorder.history().expected_violations.insert(checker::sets::RULE.to_owned(), why.to_owned());
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let outcome = runtime.block_on(async {
         tokio::select! {
@@ -184,7 +190,7 @@ async fn run_workload(
     }
     stop.cancel();
     clients.join_all().await;
-    // The probes stop last, or the wait for a slow client would count as downtime.
+    // The probes stop last, so that availability is also measured during the wait for a slow client.
     stop_probes.cancel();
     probes.join_all().await;
 

@@ -10,6 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
 use crate::recorder::Recorder;
+use crate::report::why;
+use crate::traffic::Load;
 
 const PERIOD: Duration = Duration::from_millis(15);
 
@@ -21,11 +23,11 @@ pub(crate) struct LeaseWatch {
 
 impl LeaseWatch {
     /// Starts polling.
-    pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>) -> LeaseWatch {
+    pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>, load: Load) -> LeaseWatch {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         for (member, api) in (1..).zip(apis) {
-            tasks.spawn(watch(api.clone(), member, recorder.clone(), stop.clone()));
+            tasks.spawn(watch(api.clone(), member, PERIOD * load.slowdown(), recorder.clone(), stop.clone()));
         }
         LeaseWatch { tasks, stop }
     }
@@ -44,11 +46,12 @@ impl LeaseWatch {
 async fn watch(
     api: Arc<Api>,
     member: u64,
+    period: Duration,
     recorder: Arc<Recorder>,
     stop: CancellationToken,
 ) -> Vec<LeaseClaim> {
     let mut claims: Vec<LeaseClaim> = Vec::new();
-    while stop.run_until_cancelled(tokio::time::sleep(PERIOD)).await.is_some() {
+    while stop.run_until_cancelled(tokio::time::sleep(period)).await.is_some() {
         let sent_at = recorder.now();
         let leader = api.leader().await;
         let received_at = recorder.now();
@@ -60,7 +63,8 @@ async fn watch(
             continue;
         }
         if claims.last().is_none_or(|last| last.term != leader.term) {
-            recorder.note(format!("{} holds the leader lease in term {}", leader.holder, leader.term));
+            let text = format!("{} holds the leader lease in term {}", leader.holder, leader.term);
+            recorder.step(text, why::LEASE);
         }
         match claims.last_mut() {
             Some(last) if last.term == leader.term && last.until >= from => {

@@ -1,5 +1,7 @@
 //! The nodes of an `xebec up` cluster, and nftables partitions between them.
 
+mod processes;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -34,6 +36,8 @@ pub struct Node {
 pub struct LocalCluster {
     /// The cluster directory.
     pub dir: PathBuf,
+    /// The ID, which names the cgroups of its pods.
+    pub(crate) id: String,
     /// The masters, followed by the workers.
     pub nodes: Vec<Node>,
     /// The number of masters.
@@ -69,6 +73,7 @@ impl LocalCluster {
         let nodes = nodes.collect::<Option<_>>().context("cluster.json: a node lacks its name or address")?;
         Ok(LocalCluster {
             dir: dir.to_owned(),
+            id: plan["id"].as_str().context("cluster.json: the ID is missing")?.to_owned(),
             nodes,
             masters: all("masters").count(),
             virtual_ip: format!("10.89.{}.100", plan["number"]),
@@ -76,9 +81,13 @@ impl LocalCluster {
         })
     }
 
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.name.clone()).collect()
+    }
+
     /// Returns the index of the node called `name`.
     pub fn index(&self, name: &str) -> Result<usize> {
-        let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
+        let names = self.names();
         names
             .iter()
             .position(|each| *each == name)
@@ -104,54 +113,54 @@ impl LocalCluster {
         })
     }
 
-    pub(crate) fn master_dir(&self, master: usize) -> PathBuf {
-        self.dir.join("masters").join(&self.nodes[master].name)
+    pub(crate) fn node_dir(&self, node: usize) -> PathBuf {
+        self.dir.join(if node < self.masters { "masters" } else { "workers" }).join(&self.nodes[node].name)
     }
 
-    pub(crate) fn pid(&self, master: usize) -> Result<Pid> {
-        let path = self.master_dir(master).join("pid");
-        let text = fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
+    /// Opens a node's network namespace, unless it shares the host's.
+    pub(crate) fn namespace(&self, node: usize) -> Result<Option<Namespace>> {
+        let Some(name) = &self.nodes[node].namespace else { return Ok(None) };
+        Ok(Some(Namespace::open(&Path::new(DEFAULT_DIR).join(name))?))
+    }
+
+    /// Returns the MAC address of a node that has an interface of its own.
+    fn hardware_address(&self, node: usize) -> Result<Option<String>> {
+        let Some(namespace) = self.namespace(node)? else { return Ok(None) };
+        let find = || {
+            let mut uplink = nix::ifaddrs::getifaddrs().ok()?.filter(|found| found.interface_name == "eth0");
+            uplink.find_map(|found| Some(found.address?.as_link_addr()?.to_string()))
+        };
+        namespace.run(find)?.with_context(|| format!("{} has no eth0", self.nodes[node].name)).map(Some)
+    }
+
+    pub(crate) fn pid(&self, node: usize) -> Result<Pid> {
+        let path = self.node_dir(node).join("pid");
+        let text =
+            fs::read_to_string(&path).with_context(|| format!("{} is not running", self.nodes[node].name))?;
         Ok(Pid::from_raw(text.trim().parse().context("invalid PID file")?))
     }
 
     /// Blocks exactly the given links by dropping their packets at the receiver. An empty list heals all
     /// partitions. After `limit`, the kernel heals them without any process's help.
     pub fn partition(&self, links: &[Link], limit: Option<Duration>) -> Result<()> {
-        // The pairs of source and destination to drop in each namespace: any packets, and peer packets only.
-        let mut pairs: BTreeMap<&Option<String>, [Vec<String>; 2]> =
-            self.nodes.iter().map(|node| (&node.namespace, Default::default())).collect();
-        let timeout = limit.map(|limit| format!(" timeout {}s", limit.as_secs().max(1))).unwrap_or_default();
-        for (from, to) in links.iter().map(|(from, to)| (&self.nodes[*from], &self.nodes[*to])) {
-            let [any, peer] = pairs.entry(&to.namespace).or_default();
-            match from.loopback.zip(to.loopback) {
+        let mut blocked: BTreeMap<&Option<String>, Blocked> =
+            self.nodes.iter().map(|node| (&node.namespace, Blocked::default())).collect();
+        for (sender, receiver) in links.iter().copied() {
+            let (from, to) = (&self.nodes[sender], &self.nodes[receiver]);
+            let blocked = blocked.entry(&to.namespace).or_default();
+            if let Some((from, to)) = from.loopback.zip(to.loopback) {
                 // Local clients share these addresses, and must still reach every master.
-                Some((from, to)) => peer.push(format!("{from} . {to}{timeout}")),
-                None => any.push(format!("{} . {}{timeout}", from.address, to.address)),
+                blocked.peers.push(format!("{from} . {to}"));
+            } else if to.namespace.is_some()
+                && let Some(address) = self.hardware_address(sender)?
+            {
+                blocked.interfaces.push(address);
+            } else {
+                blocked.hosts.push(format!("{} . {}", from.address, to.address));
             }
         }
-        let table = format!("inet {}", self.table);
-        for (namespace, sets) in pairs {
-            // Create the table first, because deleting a missing table fails. nft applies the script atomically.
-            let mut rules = format!("add table {table}\ndelete table {table}\n");
-            let filters = [
-                vec![String::new()],
-                vec![format!("tcp dport {PEER_PORT}"), format!("tcp sport {PEER_PORT}")],
-            ];
-            for (number, (set, filters)) in
-                sets.iter().zip(filters).enumerate().filter(|(_, (set, _))| !set.is_empty())
-            {
-                rules += &format!(
-                    "add table {table}\n\
-                     add chain {table} input {{ type filter hook input priority -200; policy accept; }}\n\
-                     add set {table} cut{number} {{ type ipv4_addr . ipv4_addr; flags timeout; }}\n\
-                     add element {table} cut{number} {{ {} }}\n",
-                    set.join(", ")
-                );
-                for filter in filters {
-                    rules +=
-                        &format!("add rule {table} input ip saddr . ip daddr @cut{number} {filter} drop\n");
-                }
-            }
+        for (namespace, blocked) in blocked {
+            let rules = blocked.script(&format!("inet {}", self.table), limit);
             match namespace {
                 Some(name) => {
                     Namespace::open(&Path::new(DEFAULT_DIR).join(name))?.run(|| nft::apply(&rules))?
@@ -161,5 +170,49 @@ impl LocalCluster {
             .context("failed to update the partition rules")?;
         }
         Ok(())
+    }
+}
+
+/// What one network namespace drops.
+#[derive(Default)]
+struct Blocked {
+    /// Pairs of source and destination.
+    hosts: Vec<String>,
+    /// The same, for peer traffic only.
+    peers: Vec<String>,
+    /// The MAC addresses of senders. Unlike their IP addresses, these cover their pods and the virtual IP.
+    interfaces: Vec<String>,
+}
+
+impl Blocked {
+    /// Returns the commands that replace `table`. nft applies them atomically.
+    fn script(&self, table: &str, limit: Option<Duration>) -> String {
+        const PAIR: &str = "ipv4_addr . ipv4_addr";
+        let peer = |port: &str| format!("tcp {port} {PEER_PORT} ip saddr . ip daddr");
+        let sets = [
+            (&self.hosts, PAIR, "input", "ip saddr . ip daddr".to_owned()),
+            (&self.peers, PAIR, "input", peer("dport")),
+            (&self.peers, PAIR, "input", peer("sport")),
+            (&self.interfaces, "ether_addr", "prerouting", "ether saddr".to_owned()),
+        ];
+        let timeout = limit.map(|limit| format!(" timeout {}s", limit.as_secs().max(1))).unwrap_or_default();
+        // Create the table first, because deleting a missing table fails.
+        let mut script = format!("add table {table}\ndelete table {table}\n");
+        for (number, (elements, kind, hook, key)) in sets.into_iter().enumerate() {
+            if elements.is_empty() {
+                continue;
+            }
+            let elements: Vec<String> =
+                elements.iter().map(|element| format!("{element}{timeout}")).collect();
+            script += &format!(
+                "add table {table}\n\
+                 add chain {table} {hook} {{ type filter hook {hook} priority -300; policy accept; }}\n\
+                 add set {table} cut{number} {{ type {kind}; flags timeout; }}\n\
+                 add element {table} cut{number} {{ {} }}\n\
+                 add rule {table} {hook} {key} @cut{number} drop\n",
+                elements.join(", ")
+            );
+        }
+        script
     }
 }

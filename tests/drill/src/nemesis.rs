@@ -26,6 +26,7 @@ pub(crate) use self::plan::Plan;
 pub use self::plan::{Combination, InvalidCombination, Link, Nemesis, separate};
 use self::process::{Clocks, DiskFault};
 use crate::recorder::{Recorder, member_id, wait_until};
+use crate::report::why;
 
 /// How long a fault is prolonged while evidence is missing.
 const EVIDENCE_WAIT: Duration = Duration::from_secs(30);
@@ -47,6 +48,10 @@ pub(crate) trait Target {
     const STALLS_BOTH_WAYS: bool;
 
     fn names(&self) -> Vec<String>;
+    /// Returns the names of the members, followed by those of any workers.
+    fn node_names(&self) -> Vec<String> {
+        self.names()
+    }
     fn pid(&self, member: usize) -> Result<Pid>;
     fn wal_dir(&self, member: usize) -> Result<PathBuf>;
     fn clocks(&self) -> Option<&Clocks>;
@@ -58,6 +63,8 @@ pub(crate) trait Target {
     fn start(&self, _: usize) -> Result<()> {
         bail!("this cluster starts its members by itself")
     }
+    /// Lets a supervisor start a stopped member again.
+    fn release(&self, _: usize) {}
     /// Announces a fault after which a member may exit by itself.
     fn excuse(&self, _: usize, _: Excuse) {}
     /// Kills all members, loses some of what they have not synced, and describes the losses.
@@ -91,7 +98,10 @@ pub(crate) struct Active<'a, T> {
     /// The fault's index in the history.
     index: usize,
     pub(crate) from: u64,
-    disks: Vec<DiskFault>,
+    /// Whether a fault has ended before the others, so that its member may still be starting.
+    has_lifted: bool,
+    /// The disk faults of each plan.
+    disks: Vec<Vec<DiskFault>>,
 }
 
 /// Applies each nemesis to its victim, holds them together for about `duration`, heals them, and returns whether the
@@ -142,7 +152,11 @@ async fn apply(
         Nemesis::Restart => drop(stop(Signal::SIGTERM).await?),
         // The number of unsynced sectors depends on timing, and must not shift the run's later choices.
         Nemesis::PowerCut => recorder.note(Box::pin(target.cut_power(&mut StdRng::from_rng(random))).await?),
-        Nemesis::Pause => process::pause(target.pid(victim)?).await?,
+        Nemesis::Pause => {
+            for victim in &plan.victims {
+                process::pause(target.pid(*victim)?).await?;
+            }
+        }
         Nemesis::Transfer => {
             target.transfer(victim, (victim + random.random_range(1..members)) % members).await?
         }
@@ -161,9 +175,8 @@ async fn apply(
             stop(Signal::SIGKILL).await?;
         }
         Nemesis::Clock | Nemesis::Compact | Nemesis::Flapping => {}
-        Nemesis::Isolate | Nemesis::Partition | Nemesis::Majority | Nemesis::OneWay | Nemesis::Ring => {
-            target.partition(&plan.links).await?;
-        }
+        // Links are blocked for all overlapping faults together.
+        Nemesis::Isolate | Nemesis::Partition | Nemesis::Majority | Nemesis::OneWay | Nemesis::Ring => {}
     }
     if matches!(plan.nemesis, Nemesis::KillAll | Nemesis::PowerCut) {
         for member in plan.victims.iter().filter(|member| !plan.failed(members).contains(member)) {
@@ -180,20 +193,127 @@ impl<'a, T: Target> Active<'a, T> {
         plans: Vec<Plan>,
         random: &mut StdRng,
     ) -> Result<Active<'a, T>> {
-        let mut disks = Vec::new();
-        for plan in &plans {
-            recorder.note(format!("fault: {}", plan.description));
-            disks.extend(Box::pin(apply(target, recorder, plan, random)).await?);
+        let mut active = Active {
+            target,
+            recorder,
+            plans: Vec::new(),
+            minority: Vec::new(),
+            index: 0,
+            from: 0,
+            has_lifted: false,
+            disks: Vec::new(),
+        };
+        for plan in plans {
+            active.push(plan, random).await?;
         }
-        let Expectation { minority, has_quorum } = Expectation::of(target.names().len(), &plans);
+        active.open_record();
+        Ok(active)
+    }
+
+    /// Adds a fault. The history gets a new entry whenever the faults change, since what must hold changes too.
+    pub(crate) async fn add(&mut self, plan: Plan, random: &mut StdRng) -> Result<()> {
+        self.close_record();
+        self.push(plan, random).await?;
+        self.open_record();
+        Ok(())
+    }
+
+    /// Puts a cut in the place of the faults, which must all be cuts.
+    pub(crate) async fn replace_cuts(&mut self, plan: Plan, random: &mut StdRng) -> Result<()> {
+        self.plans.clear();
+        self.disks.clear();
+        self.add(plan, random).await
+    }
+
+    /// Removes the newest of several faults.
+    pub(crate) async fn lift_last(&mut self) -> Result<()> {
+        self.close_record();
+        self.pop().await?;
+        self.has_lifted = true;
+        self.open_record();
+        Ok(())
+    }
+
+    /// Returns the nodes that the faults are applied to, in order.
+    pub(crate) fn victims(&self) -> Vec<usize> {
+        let victims: BTreeSet<usize> = self.plans.iter().flat_map(|plan| &plan.victims).copied().collect();
+        victims.into_iter().collect()
+    }
+
+    async fn push(&mut self, plan: Plan, random: &mut StdRng) -> Result<()> {
+        self.disks.push(Box::pin(apply(self.target, self.recorder, &plan, random)).await?);
+        let has_links = !plan.links.is_empty();
+        self.plans.push(plan);
+        if has_links {
+            self.block_links(&[]).await?;
+        }
+        Ok(())
+    }
+
+    async fn pop(&mut self) -> Result<()> {
+        let Some(plan) = self.plans.pop() else { return Ok(()) };
+        for disk in self.disks.pop().into_iter().flatten() {
+            disk.stop().await;
+        }
+        match plan.nemesis {
+            Nemesis::Pause => {
+                // An overlapping fault may have removed a process.
+                for pid in plan.victims.iter().filter_map(|victim| self.target.pid(*victim).ok()) {
+                    process::signal(pid, Signal::SIGCONT)?;
+                }
+            }
+            Nemesis::Delay => self.target.delay(Duration::ZERO)?,
+            Nemesis::Clock => self.shift_clock(&plan, 0)?,
+            _ if !plan.links.is_empty() => self.block_links(&[]).await?,
+            _ => {}
+        }
+        for node in plan.failed(self.target.names().len()) {
+            self.target.release(*node);
+        }
+        Ok(())
+    }
+
+    /// Blocks the links that the faults cut all the time, and `flapping`.
+    async fn block_links(&self, flapping: &[Link]) -> Result<()> {
+        let steady = self.plans.iter().filter(|plan| plan.nemesis != Nemesis::Flapping);
+        let links: BTreeSet<Link> = steady.flat_map(|plan| &plan.links).chain(flapping).copied().collect();
+        self.target.partition(&Vec::from_iter(links)).await
+    }
+
+    /// Withdraws what the history demands of a fault that ends before there could be evidence, such as an election.
+    pub(crate) fn drop_untested_claims(&self) {
+        let Active { recorder, minority, from, .. } = self;
+        if Duration::from_nanos(recorder.now() - from) >= EVIDENCE_WAIT {
+            return;
+        }
+        let has_served = recorder.has_served_steadily(*from);
+        let tested = minority.iter().copied().filter(|member| recorder.progress(*member).any > *from);
+        let tested = tested.map(member_id).collect();
+        let fault = &mut recorder.history().faults[self.index];
+        fault.must_serve &= has_served;
+        fault.minority = tested;
+    }
+
+    fn close_record(&self) {
+        self.drop_untested_claims();
+        self.recorder.end_fault(self.index);
+    }
+
+    fn open_record(&mut self) {
+        let Active { target, recorder, plans, .. } = &*self;
+        let members = target.names().len();
+        let Expectation { minority, has_quorum } = Expectation::of(members, plans);
         // Raft promises no progress while a leader can send but not receive.
         let is_symmetric = |plan: &Plan| {
             T::STALLS_BOTH_WAYS || plan.links.iter().all(|(from, to)| plan.links.contains(&(*to, *from)))
         };
-        let victims: BTreeSet<usize> = plans.iter().flat_map(|plan| plan.victims.iter().copied()).collect();
+        let (victims, workers): (Vec<usize>, Vec<usize>) =
+            self.victims().into_iter().partition(|node| *node < members);
+        let names = target.node_names();
+        let name = |member: &usize| names.get(*member).cloned();
+        let links = plans.iter().flat_map(|plan| &plan.links);
         let from = recorder.now();
-        let mut history = recorder.history();
-        history.faults.push(Fault {
+        let index = recorder.begin_fault(Fault {
             nemesis: plans.iter().map(|plan| plan.nemesis.name()).collect::<Vec<_>>().join("+"),
             description: plans.iter().map(|plan| plan.description.as_str()).collect::<Vec<_>>().join("; "),
             from,
@@ -203,8 +323,13 @@ impl<'a, T: Target> Active<'a, T> {
             members: victims.into_iter().map(member_id).collect(),
             minority: minority.iter().copied().map(member_id).collect(),
             must_serve: has_quorum && plans.iter().all(is_symmetric),
+            workers: workers.iter().filter_map(name).collect(),
+            cut: links.filter_map(|(from, to)| name(from).zip(name(to))).collect(),
+            down: plans.iter().flat_map(|plan| plan.failed(members)).filter_map(name).collect(),
         });
-        Ok(Active { target, recorder, plans, minority, index: history.faults.len() - 1, from, disks })
+        self.minority = minority;
+        self.index = index;
+        self.from = self.recorder.history().faults[index].from;
     }
 
     /// Keeps the fault up for `duration`, and then until there is evidence about it.
@@ -218,7 +343,7 @@ impl<'a, T: Target> Active<'a, T> {
             for plan in plans {
                 match plan.nemesis {
                     Nemesis::Flapping => {
-                        target.partition(if is_on { &plan.links } else { &[] }).await?;
+                        self.block_links(if is_on { &plan.links } else { &[] }).await?;
                         millis = random.random_range(200..900);
                     }
                     Nemesis::Clock if is_on => self.shift_clock(plan, random.random_range(1..=600))?,
@@ -255,28 +380,31 @@ impl<'a, T: Target> Active<'a, T> {
     pub(crate) async fn heal(mut self, converge: Duration) -> Result<bool> {
         let (target, recorder, until) = (self.target, self.recorder, self.recorder.now());
         recorder.history().faults[self.index].until = until;
-        let mut limit = converge;
-        for plan in &self.plans {
-            match plan.nemesis {
-                Nemesis::Pause => process::signal(target.pid(plan.victims[0])?, Signal::SIGCONT)?,
-                Nemesis::Delay => target.delay(Duration::ZERO)?,
-                Nemesis::Clock => self.shift_clock(plan, 0)?,
-                _ if !plan.links.is_empty() => target.partition(&[]).await?,
-                _ => limit = limit.max(RESTART_WAIT),
-            }
-        }
-        for disk in self.disks.drain(..) {
-            disk.stop().await;
+        let may_restart = |plan: &Plan| match plan.nemesis {
+            Nemesis::Pause | Nemesis::Delay | Nemesis::Clock => false,
+            Nemesis::Kill => true,
+            _ => plan.links.is_empty(),
+        };
+        let limit = if self.has_lifted || self.plans.iter().any(may_restart) {
+            converge.max(RESTART_WAIT)
+        } else {
+            converge
+        };
+        while !self.plans.is_empty() {
+            self.pop().await?;
         }
         let has_recovered = target.recover(limit).await?;
         if has_recovered {
             let now = recorder.now();
             recorder.history().faults[self.index].recovered = Some(now);
-            recorder
-                .note(format!("healed: every member serves again after {} ms", (now - until) / 1_000_000));
+            recorder.step(
+                format!("healed: every member serves again after {} ms", (now - until) / 1_000_000),
+                why::RECOVERED,
+            );
         } else {
             let description = recorder.history().faults[self.index].description.clone();
             let verdict = Verdict::violation(format!("not converged {limit:?} after healing"), description);
+            let verdict = recorder.missed_deadline(until, limit, verdict).await;
             recorder.finding("every member recovers", format!("{limit:?} without recovery"), verdict);
         }
         Ok(has_recovered)

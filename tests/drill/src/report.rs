@@ -1,20 +1,29 @@
 //! The result of a run as text, JSON or one self-contained HTML page.
+//!
+//! Pictures and figures come from the history and the functions that the checker uses, so they agree with the verdict.
 
+mod chart;
 mod html;
-mod svg;
+mod states;
+mod story;
+#[cfg(test)]
+mod tests;
+mod text;
+mod timeline;
+mod topology;
+pub(crate) mod why;
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use checker::availability::Availability;
 use checker::{Fault, Finding, History, Verdict};
 use serde_json::{Value, json};
 
 pub use self::html::html;
+use self::text::length;
 use crate::clock::p50_and_max;
 use crate::recorder::Recorder;
-
-/// A pause between acknowledged writes counts as downtime from this length, in nanoseconds.
-const DOWNTIME_MIN: u64 = 500_000_000;
 
 /// A checked history.
 #[derive(Clone, Debug)]
@@ -70,36 +79,45 @@ impl Run {
         Verdict::of(&self.findings)
     }
 
-    /// Returns the intervals between consecutive acknowledged writes.
-    fn write_gaps(&self) -> Vec<(u64, u64)> {
-        let writes = self.history.requests().iter().filter(|operation| operation.is_acknowledged_write());
-        let mut times: Vec<u64> = writes.filter_map(|write| write.returned).collect();
-        times.sort_unstable();
-        times.windows(2).map(|pair| (pair[0], pair[1])).collect()
+    /// Returns why `finding` is a violation by design, if it is one.
+    fn design_reason(&self, finding: &Finding) -> Option<&String> {
+        match finding.verdict {
+            Verdict::Violation { .. } => self.history.expected_violations.get(&finding.rule),
+            Verdict::Pass | Verdict::Unknown { .. } => None,
+        }
     }
 
-    /// Returns the percentage of the time in which some member acknowledged writes.
-    pub fn availability(&self) -> f64 {
-        let lengths: Vec<u64> = self.write_gaps().iter().map(|(from, until)| until - from).collect();
-        let up: u64 = lengths.iter().filter(|length| **length < DOWNTIME_MIN).sum();
-        100.0 * up as f64 / lengths.iter().sum::<u64>().max(1) as f64
+    /// Returns whether the run has violations, and only those that it is designed to show.
+    pub fn fails_by_design(&self) -> bool {
+        let is_violation = |finding: &&Finding| matches!(finding.verdict, Verdict::Violation { .. });
+        let mut violations = self.findings.iter().filter(is_violation).peekable();
+        violations.peek().is_some() && violations.all(|finding| self.design_reason(finding).is_some())
     }
 
-    /// Returns the longest time without an acknowledged write during each fault.
+    /// Returns the percentage of the time in which some member acknowledged writes, of that in which clients tried.
+    pub fn availability(&self) -> Option<f64> {
+        Availability::of(&self.history).percent()
+    }
+
+    /// Returns the longest wait for a write during each fault of members.
     pub fn outages(&self) -> Vec<Duration> {
-        let gaps = self.write_gaps();
+        let waits = Availability::of(&self.history).waits;
         let longest = |fault: &Fault| {
-            let during = gaps.iter().filter(|(from, until)| *until > fault.from && *from < fault.until);
-            Duration::from_nanos(during.map(|(from, until)| until - from).max().unwrap_or(0))
+            let during = waits.iter().filter(|wait| wait.end > fault.from && wait.start < fault.until);
+            Duration::from_nanos(during.map(length).max().unwrap_or(0))
         };
-        self.history.faults.iter().map(longest).collect()
+        self.history.faults.iter().filter(|fault| !fault.members.is_empty()).map(longest).collect()
     }
 
     /// Returns the time from healing each fault until every member served.
     pub fn recoveries(&self) -> Vec<Duration> {
-        let recovery =
-            |fault: &Fault| Some(Duration::from_nanos(fault.recovered?.saturating_sub(fault.until)));
-        self.history.faults.iter().filter_map(recovery).collect()
+        let recovery = |fault: &Fault| checker::faults::recovery(&self.history, fault);
+        self.history
+            .faults
+            .iter()
+            .filter_map(recovery)
+            .map(|time| Duration::from_nanos(length(&time)))
+            .collect()
     }
 
     /// Returns the verdict on each rule and the measurements, for a terminal.
@@ -108,7 +126,10 @@ impl Run {
             format!("{:9}  {} ({})", finding.verdict.name(), finding.rule, finding.evidence)
         };
         let mut lines: Vec<String> = self.findings.iter().map(rule).collect();
-        if !self.history.faults.is_empty() {
+        for why in self.findings.iter().filter_map(|finding| self.design_reason(finding)) {
+            lines.push(format!("This run fails by design. {why}"));
+        }
+        if !self.outages().is_empty() {
             lines.push(format!("write outage: {}", p50_and_max(&self.outages())));
             lines.push(format!("recovery after healing: {}", p50_and_max(&self.recoveries())));
         }
@@ -127,7 +148,7 @@ impl Run {
             self.verdict().name().to_owned(),
             self.history.requests().len().to_string(),
             self.history.faults.len().to_string(),
-            format!("{:.1}%", self.availability()),
+            self.availability().map_or("-".to_owned(), |percent| format!("{percent:.1}%")),
             longest(self.outages()),
             longest(self.recoveries()),
         ]
@@ -142,6 +163,7 @@ impl Run {
             "system": self.system,
             "seed": self.seed,
             "verdict": self.verdict().name(),
+            "fails_by_design": self.fails_by_design(),
             "replay": self.replay,
             "rules": self.findings.iter().map(rule).collect::<Vec<_>>(),
             "operations": self.history.requests().len(),
@@ -150,6 +172,7 @@ impl Run {
             "recovery_seconds": seconds(self.recoveries()),
             "members": self.history.members,
             "faults": self.history.faults,
+            "starvation": self.history.starvation,
             "notes": self.history.notes,
         })
     }

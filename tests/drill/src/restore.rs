@@ -29,9 +29,12 @@ pub(crate) async fn run(harness: &Harness<'_>, recording: Recording) -> Result<(
     let before = record::now(&cluster.apis[0]).await?;
     temporary.xebec(&["snapshot", "save", &file]).await?;
     let after = record::now(&cluster.apis[0]).await?;
-    recorder.note(format!("backup taken between resourceVersions {before} and {after}"));
+    recorder.step(
+        format!("backup taken between resourceVersions {before} and {after}"),
+        "A backup is a snapshot of one revision, so writes need not stop for it.",
+    );
     write_more().await;
-    let changes = harness.finish(recording, Vec::new()).await?;
+    let changes = recording.finish(cluster, recorder, Vec::new()).await?;
     let last = record::now(&cluster.apis[0]).await?;
 
     harness.phase("Stop the cluster and restore the backup").await;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use checker::{PodChange, PodEvent, Verdict};
+use checker::{Fault, PodChange, PodEvent, Verdict};
 use client::leader_election::{LEADER_PATH, Leader};
 use client::transport::request_once;
 use http::{Method, Request};
@@ -16,31 +16,40 @@ use crate::fencing::{DEPLOYMENTS, PODS, REPLICA_SETS, Writes};
 use crate::harness::Harness;
 use crate::local_cluster::LocalCluster;
 use crate::nemesis::{Active, Nemesis, Plan, Target, process, separate};
-use crate::record;
 use crate::recorder::{Recorder, wait_until};
 use crate::stalled_controllers::StalledControllers;
 use crate::traffic::resource_version;
 use crate::watch::Watch;
 
+/// The Deployment in the drill's file.
 const NAME: &str = "web";
-const REPLICAS: u64 = 4;
-/// The sandbox image, which every worker has without a registry.
-const IMAGE: &str = "xebec.invalid/pause:1";
 /// Maximum wait for something that a healthy cluster does in a second or two.
 const WAIT: Duration = Duration::from_secs(120);
 /// Less than the time after which a master kills its paused controller process.
 const STALL_MAX: Duration = Duration::from_secs(12);
+/// How long the probes see the healthy application before and after, for the report to compare with.
+const BASELINE: Duration = Duration::from_secs(2);
 /// Maximum number of extra rounds, for when the lease moved before the cut.
 const FURTHER_ROUNDS: u32 = 3;
 
 pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
     let Harness { cluster, recorder, options, .. } = *harness;
     let api = &cluster.apis[0];
-    harness.phase(format!("Deploy {REPLICAS} pods on both workers while clients use every master")).await;
-    let since = record::now(api).await?;
-    let watches = [REPLICA_SETS, PODS].map(|path| Watch::start(api.clone(), path, since));
-    api.write(Method::POST, DEPLOYMENTS, &deployment()).await?;
-    await_rollout(api, recorder).await?;
+    api.get(&format!("{DEPLOYMENTS}/{NAME}")).await.context("this procedure needs the Deployment web")?;
+    let replicas = await_rollout(api, recorder).await?;
+    let mut events = Vec::new();
+    let mut watches = Vec::new();
+    for path in [REPLICA_SETS, PODS] {
+        let list = api.get(path).await?;
+        for object in list["items"].as_array().into_iter().flatten() {
+            // What exists already sorts first, with ReplicaSets before their pods.
+            let existing = pod_events(&json!({"type": "ADDED", "object": object}));
+            events.extend(existing.into_iter().map(|event| PodEvent { revision: 0, ..event }));
+        }
+        let since = resource_version(&list).context("the list has no resourceVersion")?;
+        watches.push(Watch::start(api.clone(), path, since));
+    }
+    tokio::time::sleep(BASELINE).await;
 
     let (end, mut rounds, mut rejected) = (tokio::time::Instant::now() + options.duration, 0, 0);
     while rounds < options.runs
@@ -51,6 +60,7 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
         let Some(writes) = split(harness, rounds).await? else { return Ok(()) };
         rejected += writes;
     }
+    tokio::time::sleep(BASELINE).await;
     let verdict = if rejected > 0 {
         Verdict::Pass
     } else {
@@ -62,7 +72,6 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
         verdict,
     );
 
-    let mut events = Vec::new();
     for (watch, path) in watches.into_iter().zip([REPLICA_SETS, PODS]) {
         let list = api.get(path).await?;
         let newest = list["items"].as_array().into_iter().flatten().filter_map(resource_version).max();
@@ -72,7 +81,10 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
     }
     events.sort_by_key(|event| event.revision);
     let created = events.iter().filter(|event| matches!(event.change, PodChange::Created(_))).count();
-    recorder.note(format!("{created} pods were created for {} revisions of {REPLICAS} replicas", rounds + 1));
+    recorder.step(
+        format!("{created} pods were created for {} revisions of {replicas} replicas", rounds + 1),
+        "If controllers had been able to write on both sides of the partition, each would have created its own pods.",
+    );
     recorder.history().pod_events = events;
     Ok(())
 }
@@ -92,52 +104,76 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     let description = format!("cut off {}", listed.join(" and "));
     let (old_name, majority) = (&nodes[old].name, &apis[(old + apis.len() - 1) % apis.len()]);
 
+    cluster.set_impaired(minority.clone());
     let before = Writes::of(&apis[old]).await?;
-    let stalled = StalledControllers::pause(cluster.pid(old)?).await?;
+    let stalled = StalledControllers::pause(recorder, old_name, cluster.pid(old)?).await?;
     let patch = json!({"spec": {"template": {"metadata": {"labels": {"round": round.to_string()}}}}});
     apis[old].write(Method::PATCH, &format!("{DEPLOYMENTS}/{NAME}"), &patch).await?;
-    recorder.note(format!(
-        "rollout started; {old_name} holds the lease in term {} and runs the controllers",
-        lease.term
-    ));
+    recorder.step(
+        format!(
+            "rollout started; {old_name} holds the lease in term {} and runs the controllers",
+            lease.term
+        ),
+        "A quorum has stored the new Deployment, so whichever master leads next will know of it.",
+    );
     tokio::time::sleep(Duration::from_millis(harness.random.random_range(200..400))).await;
     process::pause(cluster.pid(old)?).await?;
-    let plan =
-        Plan { nemesis: Nemesis::Majority, victims, links: separate(nodes.len(), &minority), description };
+    let pause = Fault {
+        nemesis: "pause".to_owned(),
+        description: format!("pause {old_name}"),
+        down: vec![old_name.clone()],
+        ..Fault::default()
+    };
+    let pause =
+        recorder.begin_fault_because(pause, "This holds back its controllers' writes until it is cut off.");
+    let plan = Plan {
+        nemesis: Nemesis::Majority,
+        links: separate(nodes.len(), &minority),
+        victims: minority,
+        description,
+    };
     let fault = Active::begin(cluster, recorder, vec![plan], &mut harness.random).await?;
     stalled.decide().await?;
     stalled.deliver()?;
+    recorder.end_fault(pause);
 
     let from = fault.from;
     let minority_rejects = async {
         if wait_until(WAIT, async || recorder.progress(old).failed_write > from).await {
-            recorder.note(format!("{old_name} has no quorum and acknowledges no write"));
+            recorder.step(
+                format!("{old_name} has no quorum and acknowledges no write"),
+                "It cannot copy a write to a majority. By refusing, it keeps the two sides from disagreeing.",
+            );
         }
     };
     let majority_serves = async {
         let has_served = |master: usize| recorder.progress(master).acknowledged_write > from;
         if wait_until(WAIT, async || (0..apis.len()).any(has_served)).await {
-            recorder.note("the majority acknowledges writes");
+            recorder.step(
+                "the majority acknowledges writes",
+                "The other masters are a quorum by themselves, and have elected a leader in a higher term.",
+            );
         }
     };
-    let controllers_are_stopped = async {
-        let mut rejected = 0;
-        wait_until(STALL_MAX, async || {
-            rejected = Writes::of(&apis[old])
-                .await
-                .map_or(0, |now| now.rejected().saturating_sub(before.rejected()));
-            rejected > 0
-        })
-        .await;
-        drop(stalled);
-        if rejected > 0 {
-            recorder.note(format!(
+    let controllers_are_stopped =
+        async {
+            let mut rejected = 0;
+            wait_until(STALL_MAX, async || {
+                rejected = Writes::of(&apis[old])
+                    .await
+                    .map_or(0, |now| now.rejected().saturating_sub(before.rejected()));
+                rejected > 0
+            })
+            .await;
+            drop(stalled);
+            if rejected > 0 {
+                recorder.step(format!(
                 "the controllers on {old_name} still act in term {}; writes rejected: {rejected}",
                 lease.term
-            ));
-        }
-        rejected
-    };
+            ), "Their master has no quorum, and the fence keeps an old term's write from applying later.");
+            }
+            rejected
+        };
     let local = cluster.local()?;
     let virtual_ip_moves = async {
         let mut holder = None;
@@ -149,14 +185,18 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
         .await;
         let (detail, verdict) = match holder {
             Some(new) => {
-                (format!("the virtual IP {} moves to {}", local.virtual_ip, new.holder), Verdict::Pass)
+                let moved = format!("the virtual IP {} moves to {}", local.virtual_ip, new.holder);
+                recorder.step(
+                    &moved,
+                    "The address goes with the lease, so clients end up on the side with the quorum.",
+                );
+                (moved, Verdict::Pass)
             }
             None => {
                 let what = format!("the virtual IP did not move within {WAIT:?}");
-                (what.clone(), Verdict::violation(what, ""))
+                (what.clone(), recorder.missed_deadline(from, WAIT, Verdict::violation(what, "")).await)
             }
         };
-        recorder.note(detail.clone());
         recorder.finding("the virtual IP follows the lease", detail, verdict);
     };
     let worker_follows = async {
@@ -177,10 +217,16 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
         .await;
         let verdict = match &started {
             Some(pod) => {
-                recorder.note(format!("{other_worker} follows the new holder and starts pod {pod}"));
+                recorder.step(
+                    format!("{other_worker} follows the new holder and starts pod {pod}"),
+                    "Workers obey the holder of the highest term. The cut-off one just keeps its old pods.",
+                );
                 Verdict::Pass
             }
-            None => Verdict::violation(format!("{other_worker} started no new pod within {WAIT:?}"), ""),
+            None => {
+                let what = format!("{other_worker} started no new pod within {WAIT:?}");
+                recorder.missed_deadline(from, WAIT, Verdict::violation(what, "")).await
+            }
         };
         recorder.finding("the rollout continues in the majority", started.unwrap_or_default(), verdict);
     };
@@ -198,6 +244,7 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
         return Ok(None);
     }
     await_rollout(majority, recorder).await?;
+    cluster.set_impaired(Vec::new());
     Ok(Some(rejected))
 }
 
@@ -211,52 +258,30 @@ async fn holder_of_virtual_ip(cluster: &LocalCluster) -> Option<Leader> {
     serde_json::from_slice(&response.await.ok()?.ok()?.1).ok()
 }
 
-/// Returns a Deployment that starts all new pods at once and spreads them, so that each worker gets some.
-fn deployment() -> Value {
-    let labels = json!({"app": NAME});
-    json!({
-        "apiVersion": "apps/v1",
-        "kind": "Deployment",
-        "metadata": {"name": NAME},
-        "spec": {
-            "replicas": REPLICAS,
-            "strategy": {"rollingUpdate": {"maxSurge": REPLICAS, "maxUnavailable": 0}},
-            "selector": {"matchLabels": labels},
-            "template": {
-                "metadata": {"labels": labels},
-                "spec": {
-                    "terminationGracePeriodSeconds": 1,
-                    "containers": [{"name": "main", "image": IMAGE, "imagePullPolicy": "Never"}],
-                    "topologySpreadConstraints": [{
-                        "maxSkew": 1,
-                        "topologyKey": "kubernetes.io/hostname",
-                        "whenUnsatisfiable": "DoNotSchedule",
-                        "labelSelector": {"matchLabels": labels},
-                    }],
-                },
-            },
-        },
-    })
-}
-
-async fn await_rollout(api: &Api, recorder: &Recorder) -> Result<()> {
+/// Returns the number of replicas.
+async fn await_rollout(api: &Api, recorder: &Recorder) -> Result<u64> {
     let mut deployment = Value::Null;
     let is_complete = wait_until(WAIT, async || {
         tokio::time::sleep(Duration::from_millis(200)).await;
         deployment = api.get(&format!("{DEPLOYMENTS}/{NAME}")).await.unwrap_or_default();
         let status = &deployment["status"];
-        status["observedGeneration"] == deployment["metadata"]["generation"]
+        status.is_object()
+            && status["observedGeneration"] == deployment["metadata"]["generation"]
             && ["replicas", "updatedReplicas", "availableReplicas"]
                 .iter()
-                .all(|field| status[field] == REPLICAS)
+                .all(|field| status[field] == deployment["spec"]["replicas"])
     });
     ensure!(is_complete.await, "the rollout did not complete within {WAIT:?}: {}", deployment["status"]);
+    let replicas = deployment["spec"]["replicas"].as_u64().context("the Deployment has no replicas")?;
     let pods = api.get(PODS).await?;
     let nodes =
         pods["items"].as_array().into_iter().flatten().filter_map(|pod| pod["spec"]["nodeName"].as_str());
     let nodes: Vec<&str> = nodes.collect::<BTreeSet<_>>().into_iter().collect();
-    recorder.note(format!("rollout complete: {REPLICAS} pods are available on {}", nodes.join(" and ")));
-    Ok(())
+    recorder.step(
+        format!("rollout complete: {replicas} pods are available on {}", nodes.join(" and ")),
+        "Every worker reaches the lease holder, and has started the pods that it was assigned.",
+    );
+    Ok(replicas)
 }
 
 /// Converts a watch event for a ReplicaSet or a pod.

@@ -22,6 +22,25 @@ const KEYS: u32 = 5;
 /// The start of the names of all recorded objects.
 pub(crate) const PREFIX: &str = "xebec-drill-";
 
+/// Under a light load, clients create no more objects than this, because each recorded list holds them all.
+const LIGHT_OBJECTS_MAX: u64 = 10;
+
+/// How hard the clients work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Load {
+    /// For drills that test the store.
+    Heavy,
+    /// For drills that last minutes, or leave the host to an application.
+    Light,
+}
+
+impl Load {
+    /// Returns the factor on the pauses between requests. A light load still shows steady service within seconds.
+    pub(crate) fn slowdown(self) -> u32 {
+        if self == Load::Light { 6 } else { 1 }
+    }
+}
+
 /// A client operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
@@ -113,7 +132,7 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     /// Starts the clients.
-    pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>, seed: u64) -> Traffic {
+    pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>, load: Load, seed: u64) -> Traffic {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         for (master, api) in apis.iter().enumerate() {
@@ -121,6 +140,7 @@ impl Traffic {
                 let id = master as u64 * CLIENTS_PER_MASTER + number;
                 let client = Client {
                     id,
+                    load,
                     master,
                     api: api.clone(),
                     recorder: recorder.clone(),
@@ -147,6 +167,7 @@ impl Traffic {
 
 struct Client {
     id: u64,
+    load: Load,
     master: usize,
     api: Arc<Api>,
     recorder: Arc<Recorder>,
@@ -160,7 +181,7 @@ impl Client {
     async fn work(mut self, stop: CancellationToken) -> Vec<Request> {
         let mut requests = Vec::new();
         loop {
-            let pause = Duration::from_millis(self.random.random_range(5..40));
+            let pause = Duration::from_millis(self.random.random_range(5..40)) * self.load.slowdown();
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return requests;
             }
@@ -187,7 +208,10 @@ impl Client {
             20..45 => Op::Get { key },
             45..50 => {
                 // Derive the name from the clock so that clients of all masters race to create it.
-                let second = self.recorder.now() / 1_000_000_000;
+                let mut second = self.recorder.now() / 1_000_000_000;
+                if self.load == Load::Light {
+                    second %= LIGHT_OBJECTS_MAX;
+                }
                 key = format!("{PREFIX}new{second}");
                 Op::Create { key, value }
             }

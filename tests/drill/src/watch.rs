@@ -47,6 +47,11 @@ impl Watch {
         Watch { events, _task: AbortOnDropHandle::new(task) }
     }
 
+    /// Returns the object of each event so far.
+    pub(crate) fn objects(&self) -> Vec<Value> {
+        self.events.lock().iter().map(|event| event["object"].clone()).collect()
+    }
+
     /// Waits for an event at or after resourceVersion `until`, and returns the events up to that version.
     pub(crate) async fn finish(self, until: u64) -> Result<Vec<Value>> {
         let version = |event: &Value| resource_version(&event["object"]).unwrap_or(0);

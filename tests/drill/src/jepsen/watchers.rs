@@ -9,6 +9,7 @@ use rand::Rng;
 
 use super::client::{Client, attempt, revision};
 use crate::recorder::{Recorder, member_id};
+use crate::report::why;
 
 /// The number of keys of the workloads that [`spot_checks`] accompanies.
 pub(super) const KEYS: u32 = 5;
@@ -136,7 +137,7 @@ pub(super) async fn leaderships(recorder: &Recorder, index: usize, mut etcd: Etc
         } else {
             history.leaderships.push(LeaseClaim { member, term, from: now, until: now });
             drop(history);
-            recorder.note(format!("{} leads in term {term}", recorder.name(index)));
+            recorder.step(format!("{} leads in term {term}", recorder.name(index)), why::LEADER);
         }
     }
 }

@@ -5,13 +5,13 @@ use std::str::FromStr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use checker::{Action, Kv, Outcome, Span, Status, Step, StoreLease, Transaction, Write};
+use checker::{Action, Fault, Kv, Outcome, Span, Status, Step, StoreLease, Tenure, Transaction, Write};
 use etcd_client::{Compare, CompareOp, LockOptions, PutOptions, Txn, TxnOp, TxnOpResponse};
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::client::{Client, attempt, put, revision, unchanged};
+use super::client::{Client, Shared, attempt, put, revision, unchanged};
 use super::watchers::KEYS;
 
 use crate::names::{self, UnknownName};
@@ -305,13 +305,10 @@ async fn lock(client: &mut Client, is_fenced: bool) -> Option<()> {
     let (called, element) = (client.now(), shared.unique());
     let set = [read_resource(client, is_fenced).await?, vec![element]].concat();
     let number = shared.acquisitions.fetch_add(1, Ordering::Relaxed);
-    let deadline = Instant::now() + Duration::from_secs(20);
-    // The stall ends once the next holder has come and gone.
-    while number.is_multiple_of(20)
-        && shared.acquisitions.load(Ordering::Relaxed) < number + 3
-        && Instant::now() < deadline
-    {
-        sleep(Duration::from_millis(20)).await;
+    let holder = format!("client {}", client.id);
+    let stalls = number.is_multiple_of(20);
+    if stalls {
+        stall(&shared, &holder, number).await;
     }
     let status = if is_fenced {
         let txn = Txn::new().when([Compare::version(held.key(), CompareOp::Greater, 0)]);
@@ -326,5 +323,32 @@ async fn lock(client: &mut Client, is_fenced: bool) -> Option<()> {
         Status::Committed
     };
     record_set(client, called, status, Step::Append("the set".to_owned(), element));
+    if stalls && !is_fenced {
+        shared.recorder.step(
+            format!("{holder} wakes up and writes the set that it read before"),
+            "It still believes that it holds the lock, and no fence checks that. What others added meanwhile is lost.",
+        );
+    } else if stalls && status == Status::Aborted {
+        shared.recorder.step(
+            format!("{holder} wakes up, and its write is rejected"),
+            "The write is fenced: it applies only while the client's lock exists, so two holders do no harm.",
+        );
+    }
+    let tenure = Tenure { identity: "the lock".to_owned(), holder, from: called, until: client.now() };
+    shared.recorder.history().tenures.push(tenure);
     attempt(client.etcd.lease_revoke(lease)).await.map(drop)
+}
+
+/// Stalls the holder of acquisition `number` until the next holder has come and gone.
+async fn stall(shared: &Shared, holder: &str, number: u64) {
+    let description = format!("stall {holder} while it holds the lock");
+    let fault = shared.recorder.begin_fault_because(
+        Fault { nemesis: "stall".to_owned(), description, ..Fault::default() },
+        "As in a garbage collection pause, it stops renewing its lease, so the store gives the lock to the next client.",
+    );
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while shared.acquisitions.load(Ordering::Relaxed) < number + 3 && Instant::now() < deadline {
+        sleep(Duration::from_millis(20)).await;
+    }
+    shared.recorder.end_fault(fault);
 }

@@ -273,7 +273,20 @@ impl Expectation {
     }
 }
 
-/// One fault to inject.
+/// Which packets a cut drops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Direction {
+    Both,
+    Outbound,
+}
+
+impl From<bool> for Direction {
+    fn from(is_one_way: bool) -> Direction {
+        if is_one_way { Direction::Outbound } else { Direction::Both }
+    }
+}
+
+/// One fault to inject. The indexes of workers follow those of the members.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) nemesis: Nemesis,
@@ -293,6 +306,26 @@ impl Plan {
             KillAll | PowerCut => &self.victims[members / 2 + 1..],
             _ => &[],
         }
+    }
+
+    /// Plans a cut between `side` and `others`, or all other nodes if that is empty.
+    pub(crate) fn cut(names: &[String], side: Vec<usize>, others: &[usize], direction: Direction) -> Plan {
+        let leaves = |from, to| {
+            side.contains(&from) && !side.contains(&to) && (others.is_empty() || others.contains(&to))
+        };
+        let links = links_where(names.len(), |from, to| {
+            leaves(from, to) || (direction == Direction::Both && leaves(to, from))
+        });
+        let list = |nodes: &[usize]| {
+            nodes.iter().map(|node| names[*node].as_str()).collect::<Vec<_>>().join(" and ")
+        };
+        let description = match (direction, others) {
+            (Direction::Both, []) => format!("cut off {}", list(&side)),
+            (Direction::Both, _) => format!("cut off {} from {}", list(&side), list(others)),
+            (Direction::Outbound, []) => format!("drop all traffic from {}", list(&side)),
+            (Direction::Outbound, _) => format!("drop traffic from {} to {}", list(&side), list(others)),
+        };
+        Plan { nemesis: Nemesis::Isolate, victims: side, links, description }
     }
 
     /// Plans a fault that hits `victim`, or a group around it.
@@ -370,6 +403,16 @@ mod tests {
         assert!(minority.len() == 2 && minority.contains(&2), "{minority:?}");
         let ring = plan(Nemesis::Ring).links;
         assert!((0..5).all(|member| neighbors(5, &ring, member).count() == 3), "{ring:?}");
+    }
+
+    #[test]
+    fn a_cut_blocks_only_the_named_links() {
+        let names = ["a", "b", "c"].map(str::to_owned);
+        let links = |others: &[usize], direction| Plan::cut(&names, vec![0], others, direction).links;
+        assert_eq!(links(&[], Direction::Both), separate(3, &[0]));
+        assert_eq!(links(&[], Direction::Outbound), [(0, 1), (0, 2)]);
+        assert_eq!(links(&[2], Direction::Both), [(0, 2), (2, 0)]);
+        assert_eq!(links(&[2], Direction::Outbound), [(0, 2)]);
     }
 
     #[test]

@@ -38,16 +38,18 @@ pub(crate) fn is_in_state(pid: Pid, states: &[char]) -> bool {
 }
 
 pub(crate) fn children(pid: Pid) -> Vec<Pid> {
-    let parent_is_pid = |child: &i32| {
+    let parent_is_pid = |child: &Pid| {
         let stat = fs::read_to_string(format!("/proc/{child}/stat")).unwrap_or_default();
         stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok())
             == Some(pid.as_raw())
     };
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(parent_is_pid)
-        .map(Pid::from_raw)
-        .collect()
+    all().filter(parent_is_pid).collect()
+}
+
+/// Returns every process of the host.
+pub(crate) fn all() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
 }
 
 /// Sends SIGSTOP and waits until every thread has stopped. On a loaded host some keep running briefly.

@@ -1,0 +1,196 @@
+//! The application's part of a drill file: manifests, client commands, waits, probes and expectations.
+//!
+//! It knows nothing of masters, faults or network namespaces. It needs a kubeconfig, and a [`Site`] for what the API
+//! cannot tell.
+
+mod checks;
+mod client;
+mod expectations;
+mod holders;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use checker::Verdict;
+use futures::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::time::{MissedTickBehavior, interval};
+
+use self::checks::Checker;
+pub(crate) use self::client::Client;
+use self::holders::Holders;
+use crate::file::spec::{Expectation, Probe, Wait};
+use crate::file::{Drill, Manifests};
+use crate::recorder::{Recorder, wait_until};
+
+/// Stands in a manifest for a directory that every worker can mount as a `hostPath`.
+const SHARED_DIR: &str = "${DRILL_SHARED_DIR}";
+/// The time for an application to pull its images and start.
+const START_WAIT: Duration = Duration::from_secs(180);
+/// The time for the probes to recover after the last step, so that their last outage has an end.
+const SETTLE_WAIT: Duration = Duration::from_secs(60);
+/// Pods' processes that overlap for less than twice this may go unnoticed. Records are ordered exactly.
+const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
+
+/// The place where an application runs.
+pub(crate) trait Site {
+    /// Connects to the address of a Service, as a client inside the cluster would.
+    async fn connect(&self, address: SocketAddr) -> Result<TcpStream>;
+    /// Returns the UIDs of the pods whose containers run now, whatever the API says.
+    fn running_pods(&self) -> Vec<String>;
+    /// Returns the last version of every pod that has existed, by UID.
+    fn pods(&self) -> BTreeMap<String, Value>;
+}
+
+/// The application of one run.
+pub(crate) struct Workload<'a, S> {
+    drill: &'a Drill,
+    recorder: &'a Recorder,
+    site: &'a S,
+    client: Client,
+    shared_dir: PathBuf,
+    /// One for each `neverTwo`.
+    holders: Mutex<Vec<Holders<'a>>>,
+}
+
+impl<'a, S: Site> Workload<'a, S> {
+    pub(crate) fn new(
+        drill: &'a Drill,
+        recorder: &'a Recorder,
+        site: &'a S,
+        client: Client,
+        shared_dir: PathBuf,
+    ) -> Self {
+        let mut holders = Vec::new();
+        for expectation in &drill.spec.expect {
+            if let Expectation::NeverTwo(rule) = expectation {
+                holders.push(Holders::new(rule, &shared_dir));
+            }
+        }
+        Workload { drill, recorder, site, client, shared_dir, holders: Mutex::new(holders) }
+    }
+
+    /// Applies the initial manifests, and waits until every probe has succeeded.
+    pub(crate) async fn deploy(&self) -> Result<()> {
+        for manifests in self.drill.initial_manifests() {
+            self.apply(manifests).await?;
+        }
+        try_join_all(self.drill.spec.probes.iter().map(|probe| self.await_start(probe))).await?;
+        Ok(())
+    }
+
+    async fn await_start(&self, probe: &Probe) -> Result<()> {
+        if let Err(error) = Checker::of_probe(self, probe).retry(START_WAIT).await {
+            let pods = self.client.run(&["get", "pods", "--all-namespaces"], "").await.unwrap_or_default();
+            bail!(
+                "probe {} did not succeed within {START_WAIT:?}, before any fault: {error:#}\n{pods}",
+                probe.name
+            );
+        }
+        let why =
+            "Faults begin only once the application works, so that they can be blamed for what follows.";
+        self.recorder.step(format!("probe {} succeeds", probe.name), why);
+        Ok(())
+    }
+
+    pub(crate) async fn apply(&self, manifests: &Manifests) -> Result<()> {
+        let text = manifests.text.replace(SHARED_DIR, &self.shared_dir.to_string_lossy());
+        match self.client.run(&["apply", "--filename", "-"], &text).await {
+            Ok(output) => self.narrate(&output),
+            Err(error) => bail!("{}", format!("{error:#}").replace("STDIN", &manifests.source)),
+        }
+        Ok(())
+    }
+
+    /// Runs a client command, which must succeed.
+    pub(crate) async fn command(&self, args: &[String]) -> Result<()> {
+        self.recorder.note(format!("xebec {}", args.join(" ")));
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        self.narrate(&self.client.run(&args, "").await?);
+        Ok(())
+    }
+
+    fn narrate(&self, output: &str) {
+        for line in output.lines() {
+            self.recorder.note(line);
+        }
+    }
+
+    /// Returns whether the awaited check succeeded in time. If not, that is a finding.
+    pub(crate) async fn wait(&self, wait: &Wait) -> bool {
+        let from = self.recorder.now();
+        let limit = wait.timeout.0;
+        let what = checks::describe(&wait.until);
+        let Err(error) = Checker::new(self, &wait.until).retry(limit).await else {
+            self.recorder.note(format!("waited until {what}"));
+            return true;
+        };
+        let text = format!("gave up after {limit:?} of waiting until {what}");
+        self.recorder.note(format!("{text}: {error:#}"));
+        let verdict =
+            self.recorder.missed_deadline(from, limit, Verdict::violation(text, format!("{error:#}"))).await;
+        self.recorder.finding(&format!("{what} within {limit:?}"), "1 wait", verdict);
+        false
+    }
+
+    /// Runs `steps` while the application is probed, and then judges the expectations.
+    pub(crate) async fn observe<T>(&self, steps: impl Future<Output = Result<T>>) -> Result<T> {
+        let probes = join_all(self.drill.spec.probes.iter().map(|probe| self.probe(probe)));
+        let observers = async { tokio::join!(probes, self.sample_holders()).1 };
+        let work = async {
+            self.settle().await;
+            let outcome = steps.await?;
+            self.settle().await;
+            Ok(outcome)
+        };
+        let outcome = tokio::select! {
+            // The observers go first, to see the application before the first step.
+            biased;
+            never = observers => match never {},
+            outcome = work => outcome,
+        };
+        let pods = self.site.pods();
+        let mut history = self.recorder.history();
+        for holders in self.holders.lock().iter() {
+            expectations::judge_holders(&mut history, holders.rule, holders.runs(&pods), self.recorder.now());
+        }
+        expectations::judge_probes(&mut history, &self.drill.spec.expect);
+        outcome
+    }
+
+    /// Gives every probe the time to succeed once more.
+    async fn settle(&self) {
+        let since = self.recorder.now();
+        let is_up = |probe: &Probe| {
+            checks::latest(self.recorder, &probe.name, since).is_some_and(|last| last.error.is_none())
+        };
+        wait_until(SETTLE_WAIT, async || self.drill.spec.probes.iter().all(is_up)).await;
+    }
+
+    async fn probe(&self, probe: &Probe) {
+        let mut checker = Checker::of_probe(self, probe);
+        let mut ticks = interval(checker.period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let called = self.recorder.now();
+            let error = checker.attempt().await.err();
+            self.recorder.probe(&probe.name, called, error.map(|error| format!("{error:#}")));
+        }
+    }
+
+    async fn sample_holders(&self) -> Infallible {
+        loop {
+            for holders in self.holders.lock().iter_mut() {
+                holders.sample(self.site, self.recorder.now());
+            }
+            tokio::time::sleep(SAMPLE_PERIOD).await;
+        }
+    }
+}
