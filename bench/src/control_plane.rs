@@ -26,6 +26,7 @@ use self::client::Client;
 use self::hollow_node::RUN_KEY;
 use self::meter::Meter;
 use self::report::Run;
+use crate::results_dir::{self, DEFAULT_DIR};
 
 /// The cluster to measure, and where the results go.
 #[derive(Args, Clone, Debug)]
@@ -84,8 +85,6 @@ pub struct Scale {
     failover: Option<String>,
 }
 
-const DEFAULT_DIR: &str = "bench-results";
-
 /// Runs `xebec bench api`. Returns `false` if any operation failed.
 pub fn run_api(options: &Api, out: &mut dyn Write) -> Result<bool> {
     let pods = options.pods as usize;
@@ -122,9 +121,9 @@ fn run(
     workloads: impl AsyncFnOnce(&Client, &mut Meter) -> Result<()>,
     out: &mut dyn Write,
 ) -> Result<bool> {
-    crate::results_dir::check(&target.dir, DEFAULT_DIR)?;
+    let dir = results_dir::create(&target.dir, benchmark)?;
     let namespace = format!("xebec-bench-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
-    let (dir, mut meter) = (target.dir.join(benchmark), Meter::new(&target.pids)?);
+    let mut meter = Meter::new(&target.pids)?;
     let earlier = report::load(&dir)?;
     let version = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let client = Client::connect(target.kubeconfig.as_deref(), &namespace).await?;

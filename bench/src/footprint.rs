@@ -1,21 +1,23 @@
-//! `xebec bench footprint`: idle memory usage, time to Ready, and binary size.
+//! `xebec bench footprint`: idle memory, CPU time and disk writes, time to Ready, and binary size.
 
 use std::fs;
 use std::io::Write;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
 
 use crate::table::{Figure, print};
-use crate::up::{Cluster, master_resident_mib, resident_mib, with_cluster};
+use crate::up::{Cluster, with_cluster};
+use crate::{interrupt, process};
 
 const MIB: f64 = 1_048_576.0;
+const SECONDS_PER_DAY: f64 = 86_400.0;
 const UNIT: &str = "MiB";
 const MASTER_BUDGET_MIB: f64 = 96.0;
 const WORKER_BUDGET_MIB: f64 = 64.0;
 
-/// Measure the idle memory usage and startup time of a local cluster.
+/// Measure the idle memory, CPU time and disk writes, and the startup time of a local cluster.
 #[derive(Args, Clone, Debug)]
 pub struct Footprint {
     /// Number of masters.
@@ -24,31 +26,115 @@ pub struct Footprint {
     /// Number of workers.
     #[arg(long, default_value_t = 1)]
     workers: u8,
-    /// Idle time before memory is measured, in seconds.
+    /// Idle time before the measurement, in seconds.
     #[arg(long, default_value_t = 20)]
     rest: u64,
+    /// Time over which CPU time and disk writes are averaged.
+    #[arg(long, default_value = "1m", value_parser = crate::parse_window)]
+    duration: Duration,
+    /// Instead of starting a cluster, measure these processes and their children together, such as a k3s server.
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["masters", "workers"])]
+    pids: Vec<u32>,
+    /// Name of those processes in the table.
+    #[arg(long, default_value = "control plane", requires = "pids")]
+    name: String,
+}
+
+/// Processes that are measured together.
+struct Component {
+    name: String,
+    pids: Vec<u32>,
+    budget_mib: Option<f64>,
+}
+
+/// What a component has used since it started, and its current memory. Shared pages count once for each process.
+#[derive(Default)]
+struct Usage {
+    cpu_seconds: f64,
+    written_bytes: u64,
+    resident_bytes: u64,
+}
+
+impl Component {
+    fn usage(&self) -> Result<Usage> {
+        let failed = || {
+            format!("failed to measure {}; it must keep running, and be yours unless you are root", self.name)
+        };
+        let mut usage = Usage::default();
+        for &pid in &self.pids {
+            usage.cpu_seconds += process::cpu_seconds(pid).with_context(failed)?;
+            usage.written_bytes += process::written_bytes(pid).with_context(failed)?;
+            usage.resident_bytes += process::resident(pid).with_context(failed)?.total();
+        }
+        Ok(usage)
+    }
 }
 
 /// Runs the benchmark and prints a table. Returns `false` if a budget is exceeded.
 pub fn run(options: &Footprint, out: &mut dyn Write) -> Result<bool> {
-    let figures = with_cluster(options.masters, options.workers, |cluster| measure(options, cluster))?;
+    interrupt::catch_signals()?;
+    let figures = if options.pids.is_empty() {
+        with_cluster(options.masters, options.workers, |cluster| measure_cluster(options, cluster))?
+    } else {
+        interrupt::sleep(Duration::from_secs(options.rest))?;
+        let pids = with_children(&options.pids)?;
+        measure_idle(&[Component { name: options.name.clone(), pids, budget_mib: None }], options.duration)?
+    };
     print(&figures, out)
 }
 
-fn measure(options: &Footprint, cluster: &Cluster<'_>) -> Result<Vec<Figure>> {
-    std::thread::sleep(Duration::from_secs(options.rest));
-    let status = cluster.status()?;
+fn with_children(parents: &[u32]) -> Result<Vec<u32>> {
+    let mut pids = parents.to_vec();
+    for parent in parents {
+        pids.extend(process::children(*parent)?);
+    }
+    pids.sort_unstable();
+    pids.dedup();
+    Ok(pids)
+}
+
+fn measure_idle(components: &[Component], duration: Duration) -> Result<Vec<Figure>> {
+    tracing::info!(?duration, "measuring");
+    let begun = Instant::now();
+    let before = components.iter().map(Component::usage).collect::<Result<Vec<_>>>()?;
+    interrupt::sleep(duration)?;
+    let seconds = begun.elapsed().as_secs_f64();
     let mut figures = Vec::new();
-    let mut memory = |name: &str, mib: f64, bound: f64| {
-        figures.push(Figure::within(format!("{name}, idle RSS"), mib, UNIT, bound));
-    };
-    for member in status["members"].as_array().into_iter().flatten() {
+    for (component, before) in components.iter().zip(before) {
+        let name = &component.name;
+        let after = component.usage()?;
+        let cores = (after.cpu_seconds - before.cpu_seconds) / seconds;
+        let daily_bytes =
+            after.written_bytes.saturating_sub(before.written_bytes) as f64 / seconds * SECONDS_PER_DAY;
+        let memory = Figure::plain(format!("{name}, idle RSS"), after.resident_bytes as f64 / MIB, UNIT);
+        figures.push(Figure { bound: component.budget_mib, ..memory });
+        figures.push(Figure::plain(format!("{name}, idle CPU"), cores * 100.0, "% of a core"));
+        figures.push(Figure::plain(format!("{name}, idle disk writes"), daily_bytes / 1e6, "MB/day"));
+    }
+    Ok(figures)
+}
+
+fn measure_cluster(options: &Footprint, cluster: &Cluster<'_>) -> Result<Vec<Figure>> {
+    interrupt::sleep(Duration::from_secs(options.rest))?;
+    let mut components = Vec::new();
+    for member in cluster.status()?["members"].as_array().into_iter().flatten() {
         let pid = member["pid"].as_u64().context("status has no PID for a member")?;
-        memory(member["name"].as_str().unwrap_or("master"), master_resident_mib(pid)?, MASTER_BUDGET_MIB);
+        components.push(Component {
+            name: member["name"].as_str().unwrap_or("master").to_owned(),
+            // The child runs the controllers.
+            pids: with_children(&[pid.try_into()?])?,
+            budget_mib: Some(MASTER_BUDGET_MIB),
+        });
     }
     for worker in 1..=options.workers {
-        memory(&format!("worker-{worker}"), resident_mib(cluster.worker_pid(worker)?)?, WORKER_BUDGET_MIB);
+        let pids = vec![cluster.worker_pid(worker)?.try_into()?];
+        components.push(Component {
+            name: format!("worker-{worker}"),
+            pids,
+            budget_mib: Some(WORKER_BUDGET_MIB),
+        });
     }
+    let mut figures = measure_idle(&components, options.duration)?;
     figures.push(Figure::within("xebec up to Ready", cluster.ready.as_secs_f64(), "s", 8.0));
     let bytes = fs::metadata(std::env::current_exe()?)?.len() as f64;
     figures.push(Figure::plain("binary size", bytes / MIB, UNIT));

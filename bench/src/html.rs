@@ -1,8 +1,10 @@
-//! The parts that all HTML reports share: a self-contained page, and SVG bar plots.
+//! The parts that all HTML reports share: a self-contained page, tables and SVG plots.
+
+pub(crate) mod chart;
 
 use std::fmt::{self, Write};
 
-use crate::table::percentile;
+use crate::table::{Table, percentile};
 
 const WIDTH: f64 = 720.0;
 const LABEL: f64 = 210.0;
@@ -33,15 +35,33 @@ pub(crate) fn start(title: &str, about: &[String]) -> Result<String, fmt::Error>
         html,
         "<!doctype html><html lang=en><meta charset=utf-8><title>{title}</title><style>{STYLE}</style>"
     )?;
-    write!(html, "<h1>{title}</h1><ul>")?;
-    for line in about {
-        write!(html, "<li>{}</li>", escape(line))?;
-    }
-    html.push_str("</ul>");
+    write!(html, "<h1>{title}</h1>")?;
+    list(&mut html, about)?;
     Ok(html)
 }
 
-/// Draws a group of bars for each workload. Each group has its own scale.
+pub(crate) fn list(html: &mut String, lines: &[String]) -> fmt::Result {
+    html.push_str("<ul>");
+    lines.iter().try_for_each(|line| write!(html, "<li>{}</li>", escape(line)))?;
+    html.write_str("</ul>")
+}
+
+pub(crate) fn table(html: &mut String, table: &Table) -> fmt::Result {
+    html.push_str("<table>");
+    for (index, cells) in table.rows.iter().enumerate() {
+        let tag = if index == 0 { "th" } else { "td" };
+        html.push_str("<tr>");
+        cells.iter().try_for_each(|cell| write!(html, "<{tag}>{}", escape(cell)))?;
+    }
+    html.write_str("</table>")
+}
+
+fn color(is_peer: bool) -> &'static str {
+    if is_peer { "#80868b" } else { "#1f6feb" }
+}
+
+/// Draws a group of bars for each workload. A group that compares systems has its own scale. Single bars share one, so
+/// that they compare the workloads.
 pub(crate) fn plot(html: &mut String, title: &str, groups: &[(&str, Vec<Bar<'_>>)]) -> fmt::Result {
     if groups.is_empty() {
         return Ok(());
@@ -50,14 +70,17 @@ pub(crate) fn plot(html: &mut String, title: &str, groups: &[(&str, Vec<Bar<'_>>
     write!(html, "<svg width={WIDTH} height={height} font-size=11 role=img aria-label='{title}'>")?;
     write!(html, "<text x=0 y=14 font-size=14>{title}</text>")?;
     let mut y = 24.0;
+    let largest = |bars: &[Bar<'_>]| bars.iter().flat_map(|bar| &bar.runs).fold(1e-9, |a, b| b.max(a));
+    let singles = groups.iter().filter(|(_, bars)| bars.len() == 1);
+    let largest_single = singles.map(|(_, bars)| largest(bars)).fold(0.0, f64::max);
+    let names = groups.iter().flat_map(|(_, bars)| bars).map(|bar| bar.system.len().min(50));
+    let room = WIDTH - LABEL - FIGURE - CHARACTER * names.max().unwrap_or(0) as f64;
     for (workload, bars) in groups {
-        let name = CHARACTER * bars.iter().map(|bar| bar.system.len().min(50)).max().unwrap_or(0) as f64;
-        let scale = (WIDTH - LABEL - FIGURE - name)
-            / bars.iter().flat_map(|bar| &bar.runs).fold(1e-9, |a, b| b.max(a));
+        let scale = room / if bars.len() == 1 { largest_single } else { largest(bars) };
         write!(html, "<text x=0 y={}>{}</text>", y + BAR, escape(workload))?;
         for bar in bars {
             let [least, most] = [0.0, 1.0].map(|share| LABEL + percentile(&bar.runs, share) * scale);
-            let (width, color) = (bar.median * scale, if bar.is_peer { "#9aa0a6" } else { "#1f6feb" });
+            let (width, color) = (bar.median * scale, color(bar.is_peer));
             write!(html, "<rect x={LABEL} y={y} width={width:.1} height={} fill='{color}'/>", BAR - 1.0)?;
             write!(html, "<line x1={least:.1} x2={most:.1} y1={0} y2={0} stroke='#222'/>", y + BAR / 2.0)?;
             let text = format!("{} {}", shown(bar.median), escape(bar.system));
@@ -77,4 +100,24 @@ pub(crate) fn shown(figure: f64) -> String {
 
 pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn widths(groups: [&[f64]; 2]) -> Vec<f64> {
+        let bar = |value: &f64| Bar { system: "xebec", is_peer: false, median: *value, runs: vec![*value] };
+        let mut html = String::new();
+        plot(&mut html, "title", &groups.map(|values| ("workload", values.iter().map(bar).collect())))
+            .expect("a plot");
+        let width = |rect: &str| rect.split_once("width=")?.1.split(' ').next()?.parse().ok();
+        html.split("<rect").skip(1).filter_map(width).collect()
+    }
+
+    #[test]
+    fn bars_compare_systems_or_else_workloads() {
+        assert_eq!(widths([&[100.0], &[25.0]]), [420.0, 105.0]);
+        assert_eq!(widths([&[100.0, 50.0], &[1.0, 4.0]]), [420.0, 210.0, 105.0, 420.0]);
+    }
 }

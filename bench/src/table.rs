@@ -1,8 +1,47 @@
-//! A table of measurements and their budgets.
+//! Tables of results, and of measurements with their budgets.
 
 use std::io::Write;
 
 use anyhow::Result;
+
+/// Rows of cells. The first row has the headings.
+pub(crate) struct Table {
+    pub(crate) rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    pub(crate) fn new(headings: &[&str]) -> Table {
+        Table { rows: vec![headings.iter().map(|heading| (*heading).to_owned()).collect()] }
+    }
+
+    /// Adds a row, which has a cell for each heading.
+    pub(crate) fn push(&mut self, cells: Vec<String>) {
+        self.rows.push(cells);
+    }
+
+    /// Formats the table with aligned columns, as kubectl does.
+    pub(crate) fn text(&self) -> String {
+        let width = |column: usize| self.rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+        let widths: Vec<usize> = (0..self.rows[0].len()).map(width).collect();
+        let mut text = String::new();
+        for (index, row) in self.rows.iter().enumerate() {
+            let mut line: String =
+                row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}   ")).collect();
+            if index == 0 {
+                line.make_ascii_uppercase();
+            }
+            text.extend([line.trim_end(), "\n"]);
+        }
+        text
+    }
+
+    pub(crate) fn markdown(&self) -> String {
+        let mut lines: Vec<String> =
+            self.rows.iter().map(|row| format!("| {} |\n", row.join(" | "))).collect();
+        lines.insert(1, format!("{}|\n", "|---".repeat(self.rows[0].len())));
+        lines.concat()
+    }
+}
 
 /// One measurement.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,13 +71,13 @@ impl Figure {
 
 /// Prints the table and returns `false` if any budget is exceeded.
 pub(crate) fn print(figures: &[Figure], out: &mut dyn Write) -> Result<bool> {
-    writeln!(out, "{:<44} {:>12} {:>12}", "MEASUREMENT", "VALUE", "BUDGET")?;
+    writeln!(out, "{:<44} {:>16} {:>12}", "MEASUREMENT", "VALUE", "BUDGET")?;
     for figure in figures {
         let decimals = if figure.unit == "s" || figure.value < 10.0 { 2 } else { 1 };
         let value = format!("{:.decimals$} {}", figure.value, figure.unit);
         let bound = figure.bound.map(|bound| format!("{bound} {}", figure.unit)).unwrap_or_default();
         let verdict = if figure.passes() { "" } else { "  over budget" };
-        writeln!(out, "{:<44} {value:>12} {bound:>12}{verdict}", figure.what)?;
+        writeln!(out, "{:<44} {value:>16} {bound:>12}{verdict}", figure.what)?;
     }
     Ok(figures.iter().all(Figure::passes))
 }

@@ -57,15 +57,6 @@ impl Cluster<'_> {
     }
 }
 
-/// Returns the RSS of a master plus that of its controller process, in MiB. Pages that they share count twice.
-pub(crate) fn master_resident_mib(pid: u64) -> Result<f64> {
-    let mut total = resident_mib(pid)?;
-    for child in crate::process::children(pid.try_into()?)? {
-        total += resident_mib(child.into())?;
-    }
-    Ok(total)
-}
-
 /// Returns `VmRSS` in MiB, which includes anonymous and file-backed pages as in `top`.
 pub(crate) fn resident_mib(pid: u64) -> Result<f64> {
     let text = fs::read_to_string(format!("/proc/{pid}/status"))?;

@@ -15,7 +15,7 @@ use super::meter::{self, Meter, timed};
 const CLIENTS: usize = 32;
 /// Concurrent clients that open watches, or write to them.
 const WATCH_CLIENTS: usize = 4;
-/// Repetitions of each list.
+/// The fewest repetitions of each list.
 const LISTS: usize = 10;
 /// Maximum time for all watchers to receive their events after the last write.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ pub(super) async fn run(client: &Client, meter: &mut Meter, pods: usize) -> Resu
         ("list by spec.nodeName", "?fieldSelector=spec.nodeName%3Dabsent", JSON),
     ] {
         let path = format!("/api/v1/pods{query}");
-        meter.measure(workload, 1, LISTS, |_| client.download(&path, accept)).await?;
+        meter.repeat(workload, LISTS, async || client.download(&path, accept).await).await?;
     }
 
     fan_out(client, meter, (pods / 50).min(200), pods / 20).await?;

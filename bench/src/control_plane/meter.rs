@@ -8,9 +8,12 @@ use futures::{FutureExt, StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use crate::process;
+use crate::ratio::{Flaw, SECONDS_MIN, Sample};
 use crate::table::percentile;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// A workload of a fixed size that takes less than a second needs this many operations to be compared.
+const OPERATIONS_MIN: usize = 500;
 
 /// The results of one workload in one run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,6 +30,21 @@ pub(super) struct Measurement {
     pub(super) resident_mib: Option<f64>,
     pub(super) errors: usize,
     pub(super) first_error: Option<String>,
+}
+
+impl Measurement {
+    pub(super) fn throughput(&self) -> Sample {
+        let flaw = if self.operations == 0 {
+            Some(Flaw::NoOperations)
+        } else if self.errors > 0 {
+            Some(Flaw::Errors)
+        } else if self.operations < OPERATIONS_MIN && self.per_second > self.operations as f64 {
+            Some(Flaw::TooShort)
+        } else {
+            None
+        };
+        Sample { value: self.per_second, flaw }
+    }
 }
 
 /// The outcomes of a workload's operations.
@@ -126,6 +144,23 @@ impl Meter {
         let mut interval = self.start(workload)?;
         let outcomes =
             run(&mut interval, clients, total, &|index| timed(operation(index)).boxed_local()).await;
+        self.stop(interval, outcomes)
+    }
+
+    /// Repeats `operation` with one client, at least `times` times and for long enough to be compared.
+    pub(super) async fn repeat(
+        &mut self,
+        workload: &str,
+        times: usize,
+        operation: impl AsyncFn() -> Result<()>,
+    ) -> Result<()> {
+        let interval = self.start(workload)?;
+        let mut outcomes = Outcomes::default();
+        let mut done = 0;
+        while done < times || interval.started.elapsed().as_secs_f64() < SECONDS_MIN {
+            outcomes.record(timed(operation()).await);
+            done += 1;
+        }
         self.stop(interval, outcomes)
     }
 

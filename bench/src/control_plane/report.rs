@@ -1,7 +1,6 @@
 //! The report of all runs in a directory: medians per system, and ratios against the peer.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
@@ -12,8 +11,9 @@ use serde_json::json;
 
 use super::meter::Measurement;
 use super::scale::{DEPLOY, PRELOAD, STEADY_PATCH};
-use crate::html::{self, Bar, escape, shown};
-use crate::table::percentile;
+use crate::html::{self, Bar, shown};
+use crate::ratio::{Flaw, Ratio, Sample};
+use crate::table::{Table, percentile};
 
 /// The name of the system that the others are compared with.
 const PEER: &str = "upstream";
@@ -48,8 +48,8 @@ struct Row<'a> {
     workload: &'a str,
     system: &'a str,
     runs: Vec<&'a Measurement>,
-    /// The median throughput as a multiple of the peer's.
-    speed: Option<f64>,
+    /// The throughput as a multiple of the peer's.
+    speed: Option<Ratio>,
 }
 
 impl Row<'_> {
@@ -57,8 +57,8 @@ impl Row<'_> {
         self.runs.iter().filter_map(|one| metric(one)).collect()
     }
 
-    fn throughput(&self) -> f64 {
-        percentile(&self.values(|one| Some(one.per_second)), 0.5)
+    fn throughput(&self) -> Vec<Sample> {
+        self.runs.iter().map(|one| one.throughput()).collect()
     }
 
     fn cells(&self) -> Vec<String> {
@@ -67,7 +67,7 @@ impl Row<'_> {
             values => shown(percentile(&values, 0.5)),
         });
         let errors: usize = self.runs.iter().map(|one| one.errors).sum();
-        let speed = self.speed.map_or("-".to_owned(), |speed| format!("{speed:.2}x"));
+        let speed = self.speed.map_or("-".to_owned(), |speed| speed.to_string());
         [self.workload, self.system]
             .map(str::to_owned)
             .into_iter()
@@ -77,13 +77,14 @@ impl Row<'_> {
     }
 }
 
-/// Returns the runs that are saved in `dir`, which is created if it is missing.
+/// Returns the runs that are saved in `dir`, the oldest first. It is created if it is missing.
 pub(super) fn load(dir: &Path) -> Result<Vec<Run>> {
     let runs_dir = dir.join(RUNS_DIR);
     fs::create_dir_all(&runs_dir).with_context(|| format!("failed to create {}", runs_dir.display()))?;
+    let mut paths = fs::read_dir(&runs_dir)?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
+    paths.sort();
     let mut runs = Vec::new();
-    for file in fs::read_dir(&runs_dir)? {
-        let path = file?.path();
+    for path in paths {
         let run = serde_json::from_slice(&fs::read(&path)?);
         runs.push(run.with_context(|| format!("invalid run {}; delete it", path.display()))?);
     }
@@ -108,14 +109,14 @@ pub(super) fn record(dir: &Path, id: &str, run: &Run, mut runs: Vec<Run>, out: &
     about.extend(run.verdicts.iter().map(|verdict| format!("latest run of {}: {verdict}", run.system)));
     let rows = rows(run, &systems);
 
-    let headings =
-        ["workload", "system"].into_iter().chain(METRICS.map(|(title, _)| title)).chain(["errors", "speed"]);
-    let table: Vec<Vec<String>> =
-        [headings.map(str::to_owned).collect()].into_iter().chain(rows.iter().map(Row::cells)).collect();
-    for cells in &table {
-        write!(out, "{:<32}", cells[0])?;
-        cells[1..].iter().try_for_each(|cell| write!(out, " {cell:>13}"))?;
-        writeln!(out)?;
+    let metrics = METRICS.map(|(title, _)| title);
+    let mut table =
+        Table::new(&[&["workload", "system"], &metrics[..], &["errors", "speed (95 % interval)"]].concat());
+    rows.iter().for_each(|row| table.push(row.cells()));
+    write!(out, "{}", table.text())?;
+    for note in Flaw::explain(rows.iter().filter_map(|row| row.speed?.flaw()).collect()) {
+        writeln!(out, "{note}")?;
+        about.push(note);
     }
     run.verdicts.iter().try_for_each(|verdict| writeln!(out, "{verdict}"))?;
     fs::write(dir.join("report.json"), serde_json::to_vec_pretty(&json!({"about": about, "rows": rows}))?)?;
@@ -135,25 +136,20 @@ fn rows<'a>(latest: &'a Run, systems: &[&'a [Run]]) -> Vec<Row<'a>> {
         };
         let mut group: Vec<Row<'a>> =
             systems.iter().map(of_system).filter(|row| !row.runs.is_empty()).collect();
-        let peer =
-            group.iter().find(|row| row.system == PEER).map(Row::throughput).filter(|peer| *peer > 0.0);
+        let peer = group.iter().find(|row| row.system == PEER).map(Row::throughput);
         for row in group.iter_mut().filter(|row| row.system != PEER) {
-            row.speed = peer.map(|peer| row.throughput() / peer);
+            row.speed = peer.as_ref().map(|peer| Ratio::of(&row.throughput(), peer));
         }
         rows.extend(group);
     }
     rows
 }
 
-fn page(about: &[String], table: &[Vec<String>], rows: &[Row<'_>]) -> Result<String> {
+fn page(about: &[String], table: &Table, rows: &[Row<'_>]) -> Result<String> {
     let mut html = html::start("Control plane benchmark", about)?;
-    html.push_str("<h2>Results</h2><table>");
-    for (index, cells) in table.iter().enumerate() {
-        let tag = if index == 0 { "th" } else { "td" };
-        html.push_str("<tr>");
-        cells.iter().try_for_each(|cell| write!(html, "<{tag}>{}", escape(cell)))?;
-    }
-    html.push_str("</table><h2>Plots</h2><p>Bars show the median of all runs; lines show the range.</p>");
+    html.push_str("<h2>Results</h2>");
+    html::table(&mut html, table)?;
+    html.push_str("<h2>Plots</h2><p>Bars show the median of all runs; lines show the range.</p>");
     for (title, metric) in METRICS {
         let mut groups = Vec::new();
         for group in rows.chunk_by(|one, other| one.workload == other.workload) {
@@ -212,17 +208,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_of_one_size_are_compared_by_their_medians() {
+    fn runs_of_one_size_are_compared_in_pairs() {
         let (dir, mut out) = (tempfile::tempdir().expect("a directory"), Vec::new());
         let runs = [
             (PEER, "large", 10.0),
+            (PEER, "large", 45.0),
+            (PEER, "large", 15.0),
             ("<a>", "small", 1.0),
             ("<a>", "large", 20.0),
             ("<a>", "large", 90.0),
             ("<a>", "large", 30.0),
         ];
         for (id, (system, size, per_second)) in runs.into_iter().enumerate() {
-            let get = json!({"workload": "get", "operations": 1, "per_second": per_second, "p50_ms": 1, "p99_ms": 2, "errors": 1});
+            let get = json!({"workload": "get", "operations": 900, "per_second": per_second, "p50_ms": 1, "p99_ms": 2, "errors": 0});
             let run = json!({"system": system, "version": "v1", "size": size, "measurements": [get]});
             out.clear();
             let earlier = load(dir.path()).expect("the saved runs");
@@ -237,7 +235,7 @@ mod tests {
         }
         let text = String::from_utf8(out).expect("text");
         let row: Vec<&str> = text.lines().nth(1).expect("a row").split_whitespace().collect();
-        assert_eq!(row, ["get", "<a>", "30.00", "1.00", "2.00", "-", "-", "3", "3.00x"]);
+        assert_eq!(row.join(" "), "get <a> 30.00 1.00 2.00 - - 0 2.00x (2.00 to 2.00)");
         let page = fs::read_to_string(dir.path().join("report.html")).expect("a page");
         assert_eq!((page.matches("<svg").count(), page.contains("<a>")), (3, false));
     }

@@ -1,25 +1,25 @@
-//! A closed-loop client that performs one operation at a time.
+//! A client that performs one operation at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use tokio::task::JoinSet;
 
 use super::grpc::{Connection, StreamReceiver, StreamSender};
 use super::keyspace::{Keyspace, next_random};
 use super::message::{
-    Compare, HeaderOnly, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
-    RangeCount, RangeRequest, RangeResponse, Request, RequestOp, TARGET_MOD, Target, TxnRequest, TxnResponse,
-    WatchCreateRequest, WatchRequest, WatchResponse, path,
+    Compare, DeleteRangeRequest, HeaderOnly, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse, PutRequest, RangeCount, RangeRequest, RangeResponse, Request, RequestOp,
+    TARGET_MOD, Target, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse, path,
 };
+use super::workload::{Verb, Workload};
 
 /// A lease TTL long enough never to expire during a workload.
 const LEASE_SECONDS: i64 = 600;
 /// The page size of a list, the same as kubectl's.
 const PAGE: i64 = 500;
-/// In the mixed workload, one in this many clients also runs a watch.
-const WATCHING: usize = 4;
 
 /// The operation that every client of a workload repeats.
 #[derive(Clone)]
@@ -36,8 +36,8 @@ pub(crate) enum Operation {
     List(Arc<Keyspace>),
     /// Renews a store lease.
     KeepAlive,
-    /// Approximates API server traffic: gets, compare-and-swap updates, puts, paginated lists and watches.
-    Mixed(Arc<Keyspace>),
+    /// A weighted mix of operations, with watches.
+    Mixed(Arc<Workload>),
 }
 
 impl Operation {
@@ -60,25 +60,18 @@ pub(crate) struct Client {
     random: u64,
     count: u64,
     keep_alive: Option<(StreamSender, StreamReceiver)>,
-    watch: Option<(StreamSender, tokio::task::JoinHandle<()>)>,
-}
-
-impl Drop for Client {
-    fn drop(&mut self) {
-        if let Some((_, task)) = &self.watch {
-            task.abort();
-        }
-    }
+    /// Tasks that discard events, and end only if their watch does.
+    watches: JoinSet<()>,
 }
 
 impl Client {
     pub(crate) fn new(number: usize, connection: Connection, operation: Operation) -> Client {
-        let random = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(number as u64 + 1) | 1;
-        Client { number, connection, operation, random, count: 0, keep_alive: None, watch: None }
+        let random = fastrand::u64(1..);
+        Client { number, connection, operation, random, count: 0, keep_alive: None, watches: JoinSet::new() }
     }
 
-    /// Performs the unmeasured set-up.
-    pub(crate) async fn prepare(&mut self) -> Result<()> {
+    /// Performs the unmeasured set-up, of which this is one of `clients` equal shares.
+    pub(crate) async fn prepare(&mut self, clients: usize) -> Result<()> {
         match self.operation.clone() {
             Operation::KeepAlive => {
                 let request = LeaseGrantRequest { ttl: LEASE_SECONDS, id: self.lease() };
@@ -90,18 +83,26 @@ impl Client {
                 })?;
                 self.keep_alive = Some(self.connection.stream(path::LEASE_KEEP_ALIVE).await?);
             }
-            Operation::Mixed(keys) if self.number.is_multiple_of(WATCHING) => {
-                let (mut sender, mut receiver) = self.connection.stream(path::WATCH).await?;
-                sender.send(&WatchRequest { create: Some(watch_all(&keys)) })?;
-                let first = receiver.receive::<WatchResponse>().await?;
-                ensure!(first.is_some_and(|first| first.created), "failed to create a watch");
-                let task = tokio::task::spawn_local(async move {
-                    while let Ok(Some(WatchResponse { canceled: false, .. })) = receiver.receive().await {}
-                });
-                self.watch = Some((sender, task));
+            Operation::Mixed(workload) => {
+                for _ in (self.number..workload.layout.watchers).step_by(clients) {
+                    self.watch(&workload.layout.prefix).await?;
+                }
             }
             _ => {}
         }
+        Ok(())
+    }
+
+    async fn watch(&mut self, prefix: &str) -> Result<()> {
+        let (mut sender, mut receiver) = self.connection.stream(path::WATCH).await?;
+        let RangeRequest { key, range_end, .. } = prefix_range(prefix);
+        sender.send(&WatchRequest { create: Some(WatchCreateRequest { key, range_end }) })?;
+        let first = receiver.receive::<WatchResponse>().await?;
+        ensure!(first.is_some_and(|first| first.created && !first.canceled), "failed to watch {prefix}");
+        self.watches.spawn(async move {
+            while let Ok(Some(WatchResponse { canceled: false, .. })) = receiver.receive().await {}
+            drop(sender);
+        });
         Ok(())
     }
 
@@ -140,24 +141,29 @@ impl Client {
                 let response: Option<LeaseKeepAliveResponse> = receiver.receive().await?;
                 ensure!(response.context("the keep-alive stream closed")?.ttl > 0, "the lease expired");
             }
-            Operation::Mixed(keys) => self.mixed(&keys).await?,
+            Operation::Mixed(workload) => self.mixed(&workload).await?,
         }
         self.count += 1;
         Ok(true)
     }
 
-    async fn mixed(&mut self, keys: &Keyspace) -> Result<()> {
-        match next_random(&mut self.random) % 100 {
-            0..50 => {
-                let number = self.any(keys);
-                self.get(keys, number, false).await
+    async fn mixed(&mut self, workload: &Workload) -> Result<()> {
+        ensure!(self.watches.try_join_next().is_none(), "the server ended a watch");
+        let entry = workload.choose(next_random(&mut self.random));
+        let keys = &entry.keys;
+        let turn = entry.started.fetch_add(1, Ordering::Relaxed);
+        let any = self.any(keys);
+        match entry.verb {
+            Verb::Put => self.put(keys, any).await,
+            Verb::Get => self.get(keys, any, false).await,
+            // Taking the keys in turn keeps conflicts as rare as they are in a cluster.
+            Verb::Txn => self.compare_and_put(keys, turn % keys.len()).await,
+            Verb::Create => self.compare_and_put(keys, keys.len() + turn).await,
+            Verb::Delete => {
+                let request = DeleteRangeRequest { key: keys.key(turn), range_end: Bytes::new() };
+                self.connection.unary::<HeaderOnly>(path::DELETE_RANGE, &request).await.map(drop)
             }
-            50..85 => self.compare_and_put(keys, self.number % keys.len().max(1)).await,
-            85..95 => {
-                let number = self.any(keys);
-                self.put(keys, number).await
-            }
-            _ => {
+            Verb::List => {
                 let request = RangeRequest { limit: PAGE, ..all(keys) };
                 let response: RangeCount = self.connection.unary(path::RANGE, &request).await?;
                 ensure!(response.count > 0, "the list is empty");
@@ -233,16 +239,16 @@ pub(crate) fn revision(header: Option<super::message::ResponseHeader>) -> Result
     header.map(|header| header.revision).context("the response has no header")
 }
 
-fn watch_all(keys: &Keyspace) -> WatchCreateRequest {
-    let RangeRequest { key, range_end, .. } = all(keys);
-    WatchCreateRequest { key, range_end }
-}
-
 /// Returns a range request for a whole keyspace.
 pub(crate) fn all(keys: &Keyspace) -> RangeRequest {
-    let start = keys.prefix().as_bytes();
+    prefix_range(keys.prefix())
+}
+
+/// Returns a range request for the keys that start with `prefix`, which is not empty.
+pub(crate) fn prefix_range(prefix: &str) -> RangeRequest {
+    let start = prefix.as_bytes();
     let mut end = start.to_vec();
-    // The prefix ends in `/`, so incrementing the last byte cannot overflow.
+    // UTF-8 has no byte 0xff, so incrementing the last byte cannot overflow.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }

@@ -3,20 +3,20 @@
 //! The client shares its CPUs with the servers, so any overhead would lower every result. Many clients
 //! multiplex one connection.
 
-use std::time::Duration;
-
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
+use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use prost::Message;
-use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
+use transport::Connector;
 
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Fewer than the 250 concurrent streams that Go's HTTP/2 server allows by default.
+pub(crate) const CLIENTS_PER_CONNECTION: usize = 128;
 /// The size of the gRPC message prefix: a compression flag and a length.
 const HEADER_BYTES: usize = 5;
 /// Maximum response size; ample for a list of 10,000 objects.
@@ -26,7 +26,8 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone)]
 pub(crate) struct Connection {
     send: SendRequest<Bytes>,
-    authority: String,
+    url: Uri,
+    token: Option<HeaderValue>,
     _driver: std::sync::Arc<Driver>,
 }
 
@@ -39,22 +40,14 @@ impl Drop for Driver {
 }
 
 impl Connection {
-    /// Connects to `host:port`, without TLS.
-    pub(crate) async fn open(address: &str) -> Result<Connection> {
-        let open = async {
-            let stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
-            let handshake = h2::client::Builder::new()
-                .initial_window_size(STREAM_WINDOW_BYTES)
-                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-                .enable_push(false)
-                .handshake::<_, Bytes>(stream);
-            anyhow::Ok(handshake.await?)
-        };
-        let (send, connection) = tokio::time::timeout(CONNECT_TIMEOUT, open)
-            .await
-            .map_err(|_| anyhow!("{address}: no connection within {CONNECT_TIMEOUT:?}"))?
-            .with_context(|| address.to_owned())?;
+    /// Connects to `url`. The caller applies the timeout.
+    pub(crate) async fn open(connector: &Connector, url: Uri) -> Result<Connection> {
+        let (send, connection) = h2::client::Builder::new()
+            .initial_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .enable_push(false)
+            .handshake::<_, Bytes>(connector.connect(&url).await?)
+            .await?;
         // The task ends with the connection or is aborted with the last handle.
         let driver = tokio::spawn(async move {
             if let Err(error) = connection.await {
@@ -62,7 +55,13 @@ impl Connection {
             }
         });
         let driver = std::sync::Arc::new(Driver(driver.abort_handle()));
-        Ok(Connection { send, authority: address.to_owned(), _driver: driver })
+        Ok(Connection { send, url, token: None, _driver: driver })
+    }
+
+    /// Sends an auth token with every later call.
+    pub(crate) fn set_token(&mut self, token: &str) -> Result<()> {
+        self.token = Some(token.parse()?);
+        Ok(())
     }
 
     /// Performs a unary call.
@@ -71,20 +70,18 @@ impl Connection {
         path: &'static str,
         request: &impl Message,
     ) -> Result<A> {
+        Ok(A::decode(self.exchange(path, frame(request)).await?)?)
+    }
+
+    /// Sends a [`frame`] and returns the encoded response. Not generic, to limit compile time.
+    pub(crate) async fn exchange(&self, path: &'static str, request: Bytes) -> Result<Bytes> {
         let (response, mut body) = self.start(path, false).await?;
-        body.send_data(frame(request), true)?;
+        body.send_data(request, true)?;
         let (head, mut responses) = response.await?.into_parts();
         check(head.status, &head.headers)?;
         let response = next_message(&mut responses, &mut Incoming::default()).await?;
-        let response = match response {
-            Some(bytes) => A::decode(bytes)?,
-            None => {
-                finish(&mut responses, &head.headers).await?;
-                bail!("{path}: the response has no message");
-            }
-        };
         finish(&mut responses, &head.headers).await?;
-        Ok(response)
+        response.with_context(|| format!("{path}: the response has no message"))
     }
 
     /// Opens a bidirectional stream.
@@ -102,15 +99,18 @@ impl Connection {
         end: bool,
     ) -> Result<(h2::client::ResponseFuture, SendStream<Bytes>)> {
         let mut send = self.send.clone().ready().await?;
-        let uri =
-            Uri::builder().scheme("http").authority(self.authority.as_str()).path_and_query(path).build()?;
+        let mut uri = self.url.clone().into_parts();
+        uri.path_and_query = Some(PathAndQuery::from_static(path));
         let mut request = Request::new(());
         *request.method_mut() = Method::POST;
-        *request.uri_mut() = uri;
+        *request.uri_mut() = Uri::from_parts(uri)?;
         *request.version_mut() = Version::HTTP_2;
         let headers = request.headers_mut();
         headers.insert("content-type", HeaderValue::from_static("application/grpc"));
         headers.insert("te", HeaderValue::from_static("trailers"));
+        if let Some(token) = &self.token {
+            headers.insert("token", token.clone());
+        }
         Ok(send.send_request(request, end)?)
     }
 }
@@ -153,7 +153,8 @@ impl StreamReceiver {
     }
 }
 
-fn frame(message: &impl Message) -> Bytes {
+/// Encodes a message with its gRPC prefix.
+pub(crate) fn frame(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut framed = BytesMut::with_capacity(HEADER_BYTES + len);
     framed.put_u8(0);
@@ -260,9 +261,8 @@ fn status(headers: &HeaderMap) -> Result<()> {
     match text("grpc-status") {
         None | Some("0") => Ok(()),
         Some(code) => {
-            // Decode with tonic, because servers differ in which characters they percent-encode.
-            let status = tonic::Status::from_header_map(headers);
-            bail!("gRPC status {code}: {}", status.as_ref().map_or("", tonic::Status::message))
+            let message = percent_encoding::percent_decode_str(text("grpc-message").unwrap_or_default());
+            bail!("gRPC status {code}: {}", message.decode_utf8_lossy())
         }
     }
 }

@@ -17,6 +17,8 @@ const PATTERN_BYTES: usize = 64 << 10;
 /// The keys of `Keyspace::new("put", 10_000, 256)` start at `/bench/put/00000000`.
 pub(crate) struct Keyspace {
     prefix: String,
+    /// The number of digits after the prefix.
+    key_bytes: usize,
     value_bytes: usize,
     /// Indexed by key number; 0 if no write was acknowledged.
     acknowledged: Vec<AtomicI64>,
@@ -25,6 +27,11 @@ pub(crate) struct Keyspace {
 
 impl Keyspace {
     pub(crate) fn new(name: &str, keys: usize, value_bytes: usize) -> Keyspace {
+        Keyspace::under(format!("/bench/{name}/"), keys, 8, value_bytes)
+    }
+
+    /// Creates keys of `prefix` and `key_bytes` digits. Values too short for their header cannot be verified.
+    pub(crate) fn under(prefix: String, keys: usize, key_bytes: usize, value_bytes: usize) -> Keyspace {
         // Deterministic, incompressible bytes.
         let mut state = 0x2545_f491_4f6c_dd1d_u64;
         let mut pattern = BytesMut::with_capacity(PATTERN_BYTES);
@@ -32,8 +39,9 @@ impl Keyspace {
             pattern.put_u64(next_random(&mut state));
         }
         Keyspace {
-            prefix: format!("/bench/{name}/"),
-            value_bytes: value_bytes.max(HEAD_BYTES),
+            prefix,
+            key_bytes,
+            value_bytes,
             acknowledged: (0..keys).map(|_| AtomicI64::new(0)).collect(),
             pattern: pattern.freeze(),
         }
@@ -50,19 +58,18 @@ impl Keyspace {
 
     /// Returns the combined size of a key and its value.
     pub(crate) fn pair_bytes(&self) -> usize {
-        self.prefix.len() + 8 + self.value_bytes
+        self.prefix.len() + self.key_bytes + self.value_bytes
     }
 
     pub(crate) fn key(&self, number: usize) -> Bytes {
-        let mut key = BytesMut::with_capacity(self.prefix.len() + 8);
+        let mut key = BytesMut::with_capacity(self.prefix.len() + self.key_bytes);
         key.put_slice(self.prefix.as_bytes());
-        let mut digits = [b'0'; 8];
+        key.put_bytes(b'0', self.key_bytes);
         let mut rest = number;
-        for digit in digits.iter_mut().rev() {
+        for digit in key[self.prefix.len()..].iter_mut().rev() {
             *digit = b'0' + (rest % 10) as u8;
             rest /= 10;
         }
-        key.put_slice(&digits);
         key.freeze()
     }
 
@@ -72,6 +79,7 @@ impl Keyspace {
         value.put_u64(number as u64);
         value.put_u64(count);
         self.fill(&mut value, number as u64, count);
+        value.truncate(self.value_bytes);
         value.freeze()
     }
 

@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use tokio::task::LocalSet;
 
-use super::client::{Client, Operation};
-use super::figures::{Counted, Figures, Recorder};
-use super::grpc::Connection;
-use super::target::{Target, Used};
+use super::figures::{Counted, Figures};
+use crate::latency::Recorder;
+use crate::store::client::{Client, Operation};
+use crate::store::endpoint::Endpoint;
+use crate::store::grpc::CLIENTS_PER_CONNECTION;
+use crate::store::target::{Target, Used};
 
-const CLIENTS_PER_CONNECTION: usize = 128;
 /// Maximum wait for all clients to finish their set-up.
 const READY_WAIT: Duration = Duration::from_secs(60);
 /// Timeout of a workload with a fixed operation count.
@@ -167,20 +168,26 @@ impl Load {
         Ok(Measured { span, before, after: target.used(true)?, concurrent })
     }
 
-    fn run_thread(&self, thread: usize, endpoint: &str, progress: &Arc<Progress>) -> Result<Recorder> {
+    fn run_thread(&self, thread: usize, endpoint: &Endpoint, progress: &Arc<Progress>) -> Result<Recorder> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let recorder = Rc::new(RefCell::new(Recorder::new()?));
         LocalSet::new().block_on(&runtime, async {
             let share = self.connections().div_ceil(self.threads.max(1));
             let mut connections = Vec::new();
             for _ in 0..share {
-                connections.push(Connection::open(endpoint).await?);
+                connections.push(endpoint.connect().await?);
             }
             let mut tasks = tokio::task::JoinSet::new();
             for number in (thread..self.clients).step_by(self.threads.max(1)) {
                 let connection = connections[(number / self.threads.max(1)) % share].clone();
                 let client = Client::new(number, connection, self.operation.clone());
-                tasks.spawn_local(run_client(client, self.extent, progress.clone(), recorder.clone()));
+                tasks.spawn_local(run_client(
+                    client,
+                    self.clients,
+                    self.extent,
+                    progress.clone(),
+                    recorder.clone(),
+                ));
             }
             while let Some(ended) = tasks.join_next().await {
                 ended.context("client task failed")??;
@@ -194,11 +201,12 @@ impl Load {
 
 async fn run_client(
     mut client: Client,
+    clients: usize,
     extent: Extent,
     progress: Arc<Progress>,
     recorder: Rc<RefCell<Recorder>>,
 ) -> Result<()> {
-    client.prepare().await?;
+    client.prepare(clients).await?;
     progress.ready.fetch_add(1, Ordering::Relaxed);
     // With a fixed operation count, every operation must fall inside the measurement.
     while matches!(extent, Extent::Count(_)) && progress.phase.load(Ordering::Relaxed) == WARM_UP {
@@ -206,14 +214,11 @@ async fn run_client(
     }
     while progress.phase.load(Ordering::Relaxed) != END {
         let begun = Instant::now();
-        let phase = progress.phase.load(Ordering::Relaxed);
         let outcome = client.step().await;
         let latency = begun.elapsed();
         let ended = match outcome {
             Ok(more) => {
-                if phase == MEASURE && progress.phase.load(Ordering::Relaxed) == MEASURE
-                    || matches!(extent, Extent::Count(_))
-                {
+                if progress.phase.load(Ordering::Relaxed) == MEASURE || matches!(extent, Extent::Count(_)) {
                     recorder.borrow_mut().record(latency);
                 }
                 progress.done.fetch_add(1, Ordering::Relaxed);

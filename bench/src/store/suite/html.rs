@@ -2,10 +2,11 @@
 
 use std::fmt::{self, Write};
 
-use super::cluster::System;
 use super::compare::Measured;
-use super::ratios::{Medians, Metric, Ratio};
+use super::ratios::{Medians, Metric};
 use crate::html::{self, Bar, escape, shown};
+use crate::store::cluster::System;
+use crate::table::Table;
 
 const PLOTS: [Metric; 6] =
     [Metric::Throughput, Metric::P99, Metric::ServerCpu, Metric::ClientCpu, Metric::Busy, Metric::Syncs];
@@ -22,19 +23,17 @@ const COLUMNS: [Metric; 10] = [
     Metric::Resident,
 ];
 
-/// The report's title and description.
-pub(crate) struct About<'a> {
-    pub(crate) title: &'a str,
-    /// Lines that describe the host, the versions and the method.
-    pub(crate) lines: &'a [String],
-}
-
 /// Renders the page.
-pub(crate) fn page(about: &About<'_>, measured: &Measured, table: &[Ratio]) -> Result<String, fmt::Error> {
+pub(crate) fn page(
+    title: &str,
+    about: &[String],
+    measured: &Measured,
+    table: &Table,
+) -> Result<String, fmt::Error> {
     let medians = Medians::of(measured);
-    let mut html = html::start(about.title, about.lines)?;
+    let mut html = html::start(title, about)?;
     html.push_str("<h2>Ratios</h2>");
-    ratio_table(&mut html, table)?;
+    html::table(&mut html, table)?;
     html.push_str("<h2>Plots</h2><p>Bars show the median of all runs; lines show the range.</p>");
     for metric in PLOTS {
         plot(&mut html, &medians, metric)?;
@@ -47,34 +46,12 @@ pub(crate) fn page(about: &About<'_>, measured: &Measured, table: &[Ratio]) -> R
     Ok(html)
 }
 
-fn ratio_table(html: &mut String, table: &[Ratio]) -> fmt::Result {
-    html.push_str("<table><tr><th>measurement<th>xebec<th>peer<th>unit<th>ratio<th>range</tr>");
-    for row in table {
-        let what = match row.peer_is {
-            Some(peer) => format!("{} (peer: {peer})", row.what),
-            None => row.what.clone(),
-        };
-        write!(
-            html,
-            "<tr><td>{}<td>{:.1}<td>{:.1}<td>{}<td>{:.3}<td>{}</tr>",
-            escape(&what),
-            row.ours,
-            row.peer,
-            row.unit,
-            row.ratio,
-            row.range()
-        )?;
-    }
-    html.push_str("</table>");
-    Ok(())
-}
-
 /// Draws a pair of bars for each workload that has `metric`. Each pair has its own scale.
 fn plot(html: &mut String, medians: &Medians<'_>, metric: Metric) -> fmt::Result {
     let bars = |workload: &str| {
         let bar = |system: System| {
-            let (median, runs) =
-                (medians.get(system, workload, metric)?, medians.all(system, workload, metric));
+            let median = medians.get(system, workload, metric)?;
+            let runs = medians.all(system, workload, metric).iter().map(|run| run.value).collect();
             Some(Bar { system: system.name(), is_peer: system == System::Etcd, median, runs })
         };
         [System::Etcd, System::Xebec].into_iter().filter_map(bar).collect()

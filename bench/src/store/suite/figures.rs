@@ -1,60 +1,16 @@
-//! Latency recording and the results of one workload.
+//! The results of one workload.
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
-use hdrhistogram::Histogram;
+use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
-use super::target::{Target, Used};
+use crate::latency::Recorder;
 use crate::process::Resident;
-
-/// The upper bound of the latency histogram in nanoseconds: one minute.
-const LATENCY_MAX_NS: u64 = 60_000_000_000;
-
-/// Records the latencies of successful operations and counts failures.
-pub(crate) struct Recorder {
-    latencies: Histogram<u64>,
-    errors: u64,
-    first_error: Option<String>,
-}
-
-impl Recorder {
-    pub(crate) fn new() -> Result<Recorder> {
-        let latencies = Histogram::new_with_bounds(1_000, LATENCY_MAX_NS, 3)
-            .map_err(|error| anyhow!("failed to create the latency histogram: {error}"))?;
-        Ok(Recorder { latencies, errors: 0, first_error: None })
-    }
-
-    pub(crate) fn record(&mut self, latency: Duration) {
-        // The cast cannot overflow in practice, and larger values saturate at the histogram's bound.
-        self.latencies.saturating_record(latency.as_nanos() as u64);
-    }
-
-    pub(crate) fn fail(&mut self, error: &anyhow::Error) {
-        self.errors += 1;
-        self.first_error.get_or_insert_with(|| format!("{error:#}"));
-    }
-
-    pub(crate) fn merge(&mut self, other: Recorder) -> Result<()> {
-        self.latencies.add(other.latencies).map_err(|error| anyhow!("failed to merge latencies: {error}"))?;
-        self.errors += other.errors;
-        self.first_error = self.first_error.take().or(other.first_error);
-        Ok(())
-    }
-
-    pub(crate) fn operations(&self) -> u64 {
-        self.latencies.len()
-    }
-
-    /// Returns a latency percentile in microseconds.
-    pub(crate) fn percentile_us(&self, percentile: f64) -> f64 {
-        self.latencies.value_at_percentile(percentile) as f64 / 1_000.0
-    }
-}
+use crate::store::target::{Target, Used};
 
 /// The results of one workload in one run of one system.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Figures {
     pub(crate) workload: String,
     /// The number of concurrent clients.
@@ -126,7 +82,7 @@ impl Figures {
             server_cpu_us: member_cpu_us.iter().sum(),
             member_cpu_us,
             client_cpu_us: per_operation((after.client_cpu_seconds - before.client_cpu_seconds) * 1e6),
-            written_per_byte: (pairs > 0 && !target.pids.is_empty()).then(|| written as f64 / pairs as f64),
+            written_per_byte: (pairs > 0).then(|| written as f64 / pairs as f64),
             syncs: syncs.map(|syncs| per_operation(syncs as f64)),
             resident: target.resident()?,
             errors: recorder.errors,

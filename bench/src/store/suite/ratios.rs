@@ -1,20 +1,23 @@
 //! Aggregates the results of all runs into ratios and formats them.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 
-use anyhow::Result;
 use serde::Serialize;
 
-use super::cluster::System;
-use super::compaction::median;
 use super::compare::Measured;
 use super::figures::Figures;
+use crate::html::shown;
 use crate::process::Resident;
+use crate::ratio::{Flaw, GENERATOR_BUSY_MAX, OPERATIONS_FOR_P99, Ratio, SECONDS_MIN, Sample};
+use crate::store::cluster::System;
+use crate::table::Table;
+
+/// With fewer operations, one more or less changes a rate by over 2 %.
+const OPERATIONS_MIN: u64 = 50;
 
 /// One row of the ratio table.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Ratio {
+pub(crate) struct Row {
     pub(crate) what: String,
     pub(crate) unit: &'static str,
     /// The median of all runs.
@@ -22,18 +25,7 @@ pub(crate) struct Ratio {
     pub(crate) peer: f64,
     /// The name of the peer, if it is not etcd.
     pub(crate) peer_is: Option<&'static str>,
-    pub(crate) ratio: f64,
-    /// The smallest of the per-run ratios.
-    pub(crate) min: f64,
-    /// The largest of the per-run ratios.
-    pub(crate) max: f64,
-}
-
-impl Ratio {
-    /// Formats the spread of the per-run ratios.
-    pub(crate) fn range(&self) -> String {
-        format!("{:.2} to {:.2}", self.min, self.max)
-    }
+    pub(crate) ratio: Ratio,
 }
 
 /// A quantity measured for each workload.
@@ -54,7 +46,26 @@ pub(crate) enum Metric {
 }
 
 impl Metric {
-    pub(crate) fn of(self, figures: &Figures) -> Option<f64> {
+    /// Returns this quantity of one window, whose load came from `threads` threads.
+    fn sample(self, figures: &Figures, threads: usize) -> Option<Sample> {
+        let needed =
+            if matches!(self, Metric::P99 | Metric::P999) { OPERATIONS_FOR_P99 } else { OPERATIONS_MIN };
+        let generator_busy = figures.client_cpu_us * figures.per_second / 1e6 / threads as f64;
+        let flaw = if figures.operations == 0 {
+            Some(Flaw::NoOperations)
+        } else if figures.errors > 0 {
+            Some(Flaw::Errors)
+        } else if generator_busy > GENERATOR_BUSY_MAX {
+            Some(Flaw::GeneratorLimited)
+        } else if figures.seconds < SECONDS_MIN || figures.operations < needed {
+            Some(Flaw::TooShort)
+        } else {
+            None
+        };
+        Some(Sample { value: self.of(figures)?, flaw })
+    }
+
+    fn of(self, figures: &Figures) -> Option<f64> {
         match self {
             Metric::Throughput => Some(figures.per_second),
             Metric::Median => Some(figures.p50_us),
@@ -112,6 +123,7 @@ const SHOWN: [Metric; 4] = [Metric::Throughput, Metric::P99, Metric::ServerCpu, 
 pub(crate) struct Medians<'a> {
     /// For each run, the results of its windows.
     by: BTreeMap<(System, &'a str), Vec<Vec<&'a Figures>>>,
+    threads: usize,
     /// The workloads in execution order.
     pub(crate) workloads: Vec<&'a str>,
 }
@@ -133,34 +145,35 @@ impl<'a> Medians<'a> {
                 by.entry((part.system, workload)).or_default().push(figures);
             }
         }
-        Medians { by, workloads }
+        let threads = measured.parts.first().map_or(1, |part| part.scale.threads);
+        Medians { by, threads, workloads }
     }
 
     /// Returns the value of each run, which is the median of its windows.
-    pub(crate) fn all(&self, system: System, workload: &str, metric: Metric) -> Vec<f64> {
+    pub(crate) fn all(&self, system: System, workload: &str, metric: Metric) -> Vec<Sample> {
         let runs = self.by.get(&(system, workload)).into_iter().flatten();
-        let runs =
-            runs.map(|windows| windows.iter().filter_map(|figures| metric.of(figures)).collect::<Vec<_>>());
-        runs.filter(|values| !values.is_empty()).map(|values| median(&values)).collect()
+        let runs = runs.map(|windows| {
+            windows.iter().filter_map(|figures| metric.sample(figures, self.threads)).collect::<Vec<_>>()
+        });
+        runs.filter(|values| !values.is_empty()).map(|values| Sample::median(&values)).collect()
     }
 
     pub(crate) fn get(&self, system: System, workload: &str, metric: Metric) -> Option<f64> {
         let all = self.all(system, workload, metric);
-        (!all.is_empty()).then(|| median(&all))
+        (!all.is_empty()).then(|| Sample::median(&all).value)
     }
 }
 
 /// Returns the ratio table, starting with the headline results.
-pub(crate) fn ratios(measured: &Measured) -> Vec<Ratio> {
+pub(crate) fn ratios(measured: &Measured) -> Vec<Row> {
     let medians = Medians::of(measured);
     let mut table = Vec::new();
     for (workload, metric) in HEADLINES {
         table.extend(against_etcd(&medians, workload, *metric));
     }
     table.extend(memory(measured));
-    table.extend(compaction(measured));
-    table.extend(snapshot(&medians));
-    table.extend(reference_ratios(measured, &medians));
+    table.extend(during("compaction", &medians));
+    table.extend(during("snapshot", &medians));
     for workload in &medians.workloads {
         for metric in SHOWN {
             let is_headline = HEADLINES.iter().any(|(name, what)| name == workload && *what == metric);
@@ -172,33 +185,39 @@ pub(crate) fn ratios(measured: &Measured) -> Vec<Ratio> {
     table
 }
 
-fn against_etcd(medians: &Medians<'_>, workload: &str, metric: Metric) -> Option<Ratio> {
+fn against_etcd(medians: &Medians<'_>, workload: &str, metric: Metric) -> Option<Row> {
     let [ours, peer] = [System::Xebec, System::Etcd].map(|system| medians.all(system, workload, metric));
     let (title, unit) = metric.title();
     ratio(format!("{workload}: {title}"), unit, &ours, &peer, None)
 }
 
-/// Compares the values of each run. If the peer has fewer runs, they are reused. Returns `None` if either has none,
-/// or if the peer's value is zero, as that of a window in which no operation completed.
+/// Compares the values of each run. Returns `None` if either system has none.
 fn ratio(
     what: String,
     unit: &'static str,
-    ours: &[f64],
-    peer: &[f64],
+    ours: &[Sample],
+    peer: &[Sample],
     peer_is: Option<&'static str>,
-) -> Option<Ratio> {
-    let pairs = ours.iter().zip(peer.iter().cycle()).filter(|(_, peer)| **peer > 0.0);
-    let per_run = pairs.map(|(ours, peer)| ours / peer);
-    let (min, max) = (per_run.clone().reduce(f64::min)?, per_run.reduce(f64::max)?);
-    let (ours, peer) = (median(ours), median(peer));
-    (peer > 0.0).then(|| Ratio { what, unit, ours, peer, peer_is, ratio: ours / peer, min, max })
+) -> Option<Row> {
+    if ours.is_empty() || peer.is_empty() {
+        return None;
+    }
+    let ratio = Ratio::of(ours, peer);
+    Some(Row {
+        what,
+        unit,
+        ours: Sample::median(ours).value,
+        peer: Sample::median(peer).value,
+        peer_is,
+        ratio,
+    })
 }
 
 /// Selects a kind of resident memory.
 type Pages = fn(&Resident) -> u64;
 
 /// Returns the memory usage of the largest member after the fill workload.
-fn memory(measured: &Measured) -> Vec<Ratio> {
+fn memory(measured: &Measured) -> Vec<Row> {
     let kinds: [(&str, Pages); 3] = [
         ("RSS of the filled store", |resident| resident.total()),
         ("  anonymous", |resident| resident.anonymous),
@@ -207,7 +226,9 @@ fn memory(measured: &Measured) -> Vec<Ratio> {
     let largest = |system: System, kind: Pages| {
         let parts = measured.parts.iter().filter(|part| part.system == system && !part.filled.is_empty());
         let largest = parts.filter_map(|part| part.filled.iter().max_by_key(|resident| resident.total()));
-        largest.map(|resident| kind(resident) as f64 / 1_048_576.0).collect::<Vec<_>>()
+        largest
+            .map(|resident| Sample { value: kind(resident) as f64 / 1_048_576.0, flaw: None })
+            .collect::<Vec<_>>()
     };
     let rows = kinds.into_iter().filter_map(|(what, kind)| {
         ratio(what.to_owned(), "MiB", &largest(System::Xebec, kind), &largest(System::Etcd, kind), None)
@@ -215,94 +236,31 @@ fn memory(measured: &Measured) -> Vec<Ratio> {
     rows.collect()
 }
 
-/// Compares each system's write latency during compaction with its own baseline.
-fn compaction(measured: &Measured) -> Vec<Ratio> {
-    let systems = [System::Xebec, System::Etcd];
-    let rows = systems.into_iter().filter_map(|system| {
-        let parts = measured.parts.iter().filter(|part| part.system == system);
-        let all: Vec<_> = parts.filter_map(|part| part.compaction.as_ref()).collect();
-        let (with, without): (Vec<_>, Vec<_>) =
-            all.iter().map(|one| (one.p99_us_with, one.p99_us_without)).unzip();
-        let what = format!("{} while compacting: put p99", system.name());
-        ratio(what, "us", &with, &without, Some("no compaction"))
-    });
-    rows.collect()
-}
-
-/// Compares each system's puts during a snapshot with its own baseline.
-fn snapshot(medians: &Medians<'_>) -> Vec<Ratio> {
+/// Compares each system's puts during a compaction or a snapshot with its own baseline.
+fn during(event: &str, medians: &Medians<'_>) -> Vec<Row> {
     let mut rows = Vec::new();
     for system in [System::Xebec, System::Etcd] {
         for metric in [Metric::Throughput, Metric::P99] {
             let [with, without] =
-                ["snapshot-with", "snapshot-without"].map(|name| medians.all(system, name, metric));
+                ["with", "without"].map(|suffix| medians.all(system, &format!("{event}-{suffix}"), metric));
             let (title, unit) = metric.title();
-            let what = format!("{} during a snapshot: put {title}", system.name());
-            rows.extend(ratio(what, unit, &with, &without, Some("no snapshot")));
+            let what = format!("{} during a {event}: put {title}", system.name());
+            rows.extend(ratio(what, unit, &with, &without, Some("without")));
         }
     }
     rows
 }
 
-fn reference_ratios(measured: &Measured, medians: &Medians<'_>) -> Vec<Ratio> {
-    let mut rows = Vec::new();
-    let in_process: Vec<f64> = measured
-        .references
-        .iter()
-        .filter_map(|one| one.in_process.as_ref())
-        .map(|one| one.per_second)
-        .collect();
-    let etcd = medians.all(System::Etcd, "put-256B-1000", Metric::Throughput);
-    rows.extend(ratio("in process, 1,000 writers: throughput".to_owned(), "/s", &in_process, &etcd, None));
-    for workload in ["put-256B-64", "put-256B-1000"] {
-        let all =
-            measured.references.iter().flat_map(|one| &one.limit).filter(|one| one.workload == workload);
-        let limit: Vec<f64> = all.map(|one| one.per_second).collect();
-        let ours = medians.all(System::Xebec, workload, Metric::Throughput);
-        rows.extend(ratio(format!("{workload}: throughput"), "/s", &ours, &limit, Some("no-op server")));
+pub(crate) fn table(rows: &[Row]) -> Table {
+    let mut table = Table::new(&["measurement", "xebec", "peer", "unit", "ratio (95 % interval)"]);
+    for row in rows {
+        let peer = match row.peer_is {
+            Some(name) => format!("{} ({name})", shown(row.peer)),
+            None => shown(row.peer),
+        };
+        table.push(vec![row.what.clone(), shown(row.ours), peer, row.unit.to_owned(), row.ratio.to_string()]);
     }
-    rows
-}
-
-/// Prints the table as text.
-pub(crate) fn print(table: &[Ratio], out: &mut dyn Write) -> Result<()> {
-    writeln!(out, "{:<48} {:>12} {:>12} {:>5} {:>8}  RANGE", "MEASUREMENT", "XEBEC", "PEER", "", "RATIO")?;
-    for row in table {
-        let peer_is = row.peer_is.map_or_else(String::new, |name| format!("  ({name})"));
-        writeln!(
-            out,
-            "{:<48} {:>12.1} {:>12.1} {:>5} {:>8.3}  {}{peer_is}",
-            row.what,
-            row.ours,
-            row.peer,
-            row.unit,
-            row.ratio,
-            row.range()
-        )?;
-    }
-    Ok(())
-}
-
-/// Formats the table as Markdown.
-pub(crate) fn markdown(about: &[String], table: &[Ratio]) -> String {
-    let mut page = String::from("# Xebec store compared with etcd\n\n");
-    for line in about {
-        page.push_str(&format!("- {line}\n"));
-    }
-    page.push_str("\n| measurement | xebec | peer | unit | ratio | range |\n|---|---|---|---|---|---|\n");
-    for row in table {
-        let peer_is = row.peer_is.map_or_else(String::new, |name| format!(" ({name})"));
-        page.push_str(&format!(
-            "| {} | {:.1} | {:.1}{peer_is} | {} | {:.3} | {} |\n",
-            row.what,
-            row.ours,
-            row.peer,
-            row.unit,
-            row.ratio,
-            row.range()
-        ));
-    }
-    page
+    table
 }
 
 #[cfg(test)]
@@ -310,12 +268,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn markdown_shows_the_ratio_and_its_peer() {
-        let row = ratio("put".into(), "/s", &[30.0, 20.0, 60.0], &[10.0, 10.0, 15.0], Some("no-op server"))
-            .expect("a ratio");
-        assert!(
-            markdown(&[], &[row])
-                .ends_with("| put | 30.0 | 10.0 (no-op server) | /s | 3.000 | 2.00 to 4.00 |\n")
-        );
+    fn only_sound_windows_yield_a_ratio() {
+        let sound =
+            Figures { operations: 5_000, seconds: 5.0, per_second: 1e3, p99_us: 64.0, ..Figures::default() };
+        for (ours, expected) in [
+            (sound.clone(), "1.00x (1.00 to 1.00)"),
+            // An empty histogram reports its lowest bucket.
+            (Figures { operations: 0, p99_us: 0.511, ..sound.clone() }, "no operation completed"),
+            (Figures { seconds: 1.0, ..sound.clone() }, "too short"),
+            (Figures { operations: 90, ..sound.clone() }, "too short"),
+            (Figures { client_cpu_us: 990.0, ..sound.clone() }, "limited by the load generator"),
+        ] {
+            let [ours, peer] =
+                [&ours, &sound].map(|window| [Metric::P99.sample(window, 1).expect("a p99"); 3]);
+            let markdown = table(&[ratio("put".into(), "us", &ours, &peer, None).expect("a row")]).markdown();
+            assert!(markdown.ends_with(&format!("| 64.00 | us | {expected} |\n")), "{markdown}");
+        }
     }
 }

@@ -6,13 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::cluster::System;
-use super::figures::Figures;
-use super::suite::{Part, PartOutcome, Scale, build, run_part};
-use super::{in_process, noop_server};
+use super::parts::{Part, PartOutcome, Scale, build, run_part};
+use crate::store::cluster::System;
 
 /// The systems to compare and the directory for results.
 pub(crate) struct Comparison<'a> {
@@ -25,22 +22,10 @@ pub(crate) struct Comparison<'a> {
     pub(crate) until: Option<Instant>,
 }
 
-/// Reference measurements: the no-op server and the embedded store.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Reference {
-    pub(crate) build: String,
-    pub(crate) scale: Scale,
-    /// The results of the no-op server.
-    pub(crate) limit: Vec<Figures>,
-    pub(crate) in_process: Option<Figures>,
-}
-
 /// All results of a comparison.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Measured {
     pub(crate) parts: Vec<PartOutcome>,
-    /// The reference measurements of each run.
-    pub(crate) references: Vec<Reference>,
     /// The number of parts not yet run.
     pub(crate) missing: usize,
 }
@@ -59,70 +44,32 @@ impl Comparison<'_> {
                 Part::selected(self.scale).into_iter().flat_map(|part| order.map(|one| (part, one)))
             {
                 let file = runs.join(format!("{run:02}-{}-{part:?}.json", system.name()).to_lowercase());
-                // Compaction is compared only against the same system, and takes etcd minutes, so measure
-                // etcd's once.
-                let windows = if system == System::Etcd && run > 1 { 0 } else { self.scale.windows };
+                // Compacting a million keys takes etcd minutes, so the full suite measures that once.
+                let skips_compaction = self.scale.full && system == System::Etcd && run > 1;
+                let windows = if skips_compaction { 0 } else { self.scale.windows };
                 match self.part(&file, part, system, &Scale { windows, ..self.scale.clone() })? {
                     Some(outcome) => measured.parts.push(outcome),
                     None => measured.missing += 1,
                 }
             }
-            match self.reference(&runs.join(format!("{run:02}-reference.json")))? {
-                Some(reference) => measured.references.push(reference),
-                None => measured.missing += 1,
-            }
         }
         Ok(measured)
     }
 
+    /// Returns the result saved in `file` if it matches this comparison, and otherwise runs the part and saves it.
     fn part(&self, file: &Path, part: Part, system: System, scale: &Scale) -> Result<Option<PartOutcome>> {
         let binary = if system == System::Etcd { self.etcd } else { self.xebec };
         let build = build(binary)?;
         let fits = |kept: &PartOutcome| kept.scale == *scale && kept.build == build;
-        self.once(file, fits, || {
-            tracing::info!(file = %file.display(), system = system.name(), ?part, "starting part");
-            run_part(system, binary, part, scale, &self.dir.join("cluster"))
-        })
-    }
-
-    fn reference(&self, file: &Path) -> Result<Option<Reference>> {
-        let build = build(self.xebec)?;
-        let fits = |kept: &Reference| kept.scale == *self.scale && kept.build == build;
-        self.once(file, fits, || {
-            tracing::info!(file = %file.display(), "measuring the no-op server and the embedded store");
-            let mut reference = Reference {
-                build: build.clone(),
-                scale: self.scale.clone(),
-                limit: Vec::new(),
-                in_process: None,
-            };
-            if self.scale.wants("limit") {
-                reference.limit = noop_server::measure(self.xebec, self.scale)?;
-            }
-            if self.scale.wants("in-process") {
-                let dir = self.dir.join("in-process");
-                reference.in_process = Some(in_process::measure(self.xebec, self.scale, &dir)?);
-            }
-            Ok(reference)
-        })
-    }
-
-    /// Returns the result cached in `file` if it matches this comparison; otherwise calls `run` and caches
-    /// its result.
-    fn once<T: Serialize + DeserializeOwned>(
-        &self,
-        file: &Path,
-        fits: impl Fn(&T) -> bool,
-        run: impl FnOnce() -> Result<T>,
-    ) -> Result<Option<T>> {
-        let kept = fs::read(file).ok().and_then(|bytes| serde_json::from_slice::<T>(&bytes).ok());
+        let kept = fs::read(file).ok().and_then(|bytes| serde_json::from_slice::<PartOutcome>(&bytes).ok());
         if let Some(kept) = kept.filter(fits) {
             return Ok(Some(kept));
         }
         if self.until.is_some_and(|until| Instant::now() > until) {
             return Ok(None);
         }
-        let outcome = run()?;
+        tracing::info!(file = %file.display(), system = system.name(), ?part, "starting part");
+        let outcome = run_part(system, binary, part, scale, &self.dir.join("cluster"))?;
         write_json(file, &outcome)?;
         Ok(Some(outcome))
     }

@@ -3,11 +3,11 @@
 use anyhow::{Result, ensure};
 use bytes::BytesMut;
 
-use super::client::all;
-use super::grpc::Connection;
-use super::keyspace::Keyspace;
-use super::message::{RangeRequest, RangeResponse, path};
-use super::target::Target;
+use crate::store::client::all;
+use crate::store::grpc::Connection;
+use crate::store::keyspace::Keyspace;
+use crate::store::message::{RangeRequest, RangeResponse, path};
+use crate::store::target::Target;
 
 /// The approximate size of one page of results.
 const PAGE_BYTES: usize = 2 << 20;
@@ -16,7 +16,7 @@ const PAGE_BYTES: usize = 2 << 20;
 pub(crate) fn read_back(target: &Target, keyspaces: &[&Keyspace]) -> Result<u64> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let connection = Connection::open(target.first()).await?;
+        let connection = target.first().connect().await?;
         let mut total = 0;
         for keys in keyspaces {
             total += read_keyspace(&connection, keys).await?;

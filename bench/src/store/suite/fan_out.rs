@@ -12,10 +12,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, LocalSet};
 
-use super::figures::{Counted, Figures, Recorder};
-use super::grpc::{Connection, StreamReceiver, StreamSender};
-use super::message::{HeaderOnly, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse, path};
-use super::target::Target;
+use super::figures::{Counted, Figures};
+use crate::latency::Recorder;
+use crate::store::grpc::{Connection, StreamReceiver, StreamSender};
+use crate::store::message::{HeaderOnly, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse, path};
+use crate::store::target::Target;
 
 const KEY: &[u8] = b"/bench/fan-out/key";
 /// The number of connections that the watch streams share, and below, the maximum number of streams.
@@ -69,7 +70,7 @@ impl FanOut {
         let streams = self.watchers.min(STREAMS_MAX);
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS.min(streams) {
-            connections.push(Connection::open(target.first()).await?);
+            connections.push(target.first().connect().await?);
         }
         let mut tasks = JoinSet::new();
         // Keep the senders alive, because closing one ends its watch stream.
@@ -83,7 +84,7 @@ impl FanOut {
             tasks.spawn_local(receive(receiver, shared.clone()));
         }
         // Write on a separate connection to avoid head-of-line blocking behind events.
-        let writer = Connection::open(target.first()).await?;
+        let writer = target.first().connect().await?;
         for _ in 0..self.writes_in_flight() {
             tasks.spawn_local(write(writer.clone(), self.clone(), shared.clone()));
         }

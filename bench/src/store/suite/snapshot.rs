@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use store_raft::backup::SNAPSHOT_DIR;
 
-use super::cluster::{Cluster, System};
 use super::figures::Figures;
 use super::load::{Extent, Load};
+use crate::store::cluster::{Cluster, System};
 
 /// The method, for the report.
 pub(crate) const DESCRIPTION: &str = "64 clients put on the filled store, before and after a restart with a small \
