@@ -1,0 +1,104 @@
+//! Plans for sequences of changes.
+
+use apimachinery::selector::LabelSelector;
+use serde_json::json;
+
+use super::super::change::Change;
+use super::super::replay::Replay;
+use super::super::scope::{Authors, Pattern, Scope};
+use super::*;
+
+const CONTROLLER: &str = "system:kube-controller-manager";
+const ABSENT: &Value = &Value::Null;
+
+fn core(kind: &str, name: &str, spec: Value) -> Value {
+    let namespace = if kind == "Namespace" { "" } else { "shop" };
+    json!({"apiVersion": "v1", "kind": kind, "metadata": {"namespace": namespace, "name": name, "uid": name}, "spec": spec})
+}
+
+/// Plans the undo of what ann did. A change is a user, and the object before and after.
+fn undo_ann(changes: &[(&str, &Value, &Value)], volumes: &Volumes) -> Plan {
+    let scope = Scope {
+        patterns: vec![Pattern::default()],
+        labels: LabelSelector::everything(),
+        authors: Authors::Named { user: Some("ann".to_owned()), field_manager: None },
+        until: u64::MAX,
+        caller: "admin".to_owned(),
+        is_forced: false,
+    };
+    let mut replay = Replay::new(&scope);
+    for (revision, (user, before, after)) in (1_u64..).zip(changes) {
+        let either = if after.is_null() { before } else { after };
+        replay.apply(Change::parse(&json!({
+            "revision": revision.to_string(), "user": user, "before": before, "after": after,
+            "apiVersion": "v1", "kind": either["kind"], "resource": object::kind(either).to_lowercase() + "s",
+            "namespace": object::namespace(either), "name": object::name(either),
+        })));
+    }
+    plan(&replay.finish(), volumes)
+}
+
+fn lines(steps: &[Step]) -> Vec<String> {
+    steps.iter().map(|step| format!("{:?} {}", step.action, step.target.name)).collect()
+}
+
+#[test]
+fn change_of_a_component_is_kept_and_that_of_a_user_is_a_conflict() {
+    let web =
+        |image: &str, replicas: u32| core("Thing", "web", json!({"image": image, "replicas": replicas}));
+    let (good, bad, scaled) = (web("good", 1), web("bad", 1), web("bad", 5));
+    let plan = undo_ann(&[("ann", &good, &bad), (CONTROLLER, &bad, &scaled)], &Volumes::new());
+    assert_eq!(plan.steps[0].old, web("good", 5));
+    let plan = undo_ann(&[("ann", &good, &bad), ("bob", &bad, &scaled)], &Volumes::new());
+    assert_eq!((plan.steps.len(), plan.skipped.len()), (0, 1));
+
+    let mut observed = bad.clone();
+    observed["status"] = json!({"ready": true});
+    let plan = undo_ann(&[("ann", &good, &bad), ("operator", &bad, &observed)], &Volumes::new());
+    assert_eq!(lines(&plan.steps), ["Revert web"]);
+}
+
+#[test]
+fn contents_do_not_return_to_the_namespace_of_someone_else() {
+    let (namespace, secret) = (core("Namespace", "shop", json!({})), core("Secret", "key", Value::Null));
+    let changes = [("ann", &namespace, ABSENT), (CONTROLLER, &secret, ABSENT), ("bob", ABSENT, &namespace)];
+    assert_eq!(lines(&undo_ann(&changes[..2], &Volumes::new()).steps), ["Create shop", "Create key"]);
+    let plan = undo_ann(&changes, &Volumes::new());
+    assert!(plan.steps.is_empty());
+    assert_eq!(lines(&plan.skipped), ["Create key"]);
+}
+
+#[test]
+fn new_namespace_stays_if_it_has_data_or_the_objects_of_others() {
+    let (namespace, secret) = (core("Namespace", "shop", json!({})), core("Secret", "key", Value::Null));
+    let claim = core("PersistentVolumeClaim", "data", json!({"volumeName": "disk"}));
+    let with =
+        |user, object| undo_ann(&[("ann", ABSENT, &namespace), (user, ABSENT, object)], &Volumes::new());
+    assert_eq!(lines(&with("ann", &secret).steps), ["Delete key", "Delete shop"]);
+    assert_eq!(lines(&with("bob", &secret).skipped), ["Delete shop"]);
+    assert_eq!(lines(&with("ann", &claim).skipped), ["Delete shop", "Delete data"]);
+}
+
+#[test]
+fn claim_gets_only_the_volume_that_was_bound_to_it() {
+    let claim = core("PersistentVolumeClaim", "data", json!({"volumeName": "disk"}));
+    let released_by = |uid: &str| {
+        let reference = json!({"namespace": "shop", "name": "data", "uid": uid});
+        core(
+            "PersistentVolume",
+            "disk",
+            json!({"persistentVolumeReclaimPolicy": "Retain", "claimRef": reference}),
+        )
+    };
+    for (volume, is_rebound, note) in [
+        (released_by("data"), true, "retained volume disk"),
+        (released_by("stranger"), false, "belongs to another claim"),
+        (Value::Null, false, "cannot return: disk has been deleted"),
+    ] {
+        let plan = undo_ann(&[("ann", &claim, ABSENT)], &Volumes::from([("disk".to_owned(), volume)]));
+        let step = &plan.steps[0];
+        assert_eq!(step.released_volume.is_some(), is_rebound);
+        assert_eq!(volumes::name(&step.old) == "disk", is_rebound);
+        assert!(step.notes[0].contains(note), "{:?}", step.notes);
+    }
+}
