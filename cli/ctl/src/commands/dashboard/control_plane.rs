@@ -1,10 +1,11 @@
-//! The documents that the dashboard polls: the masters, the nodes, the change feed and an object's history.
+//! The state of the masters, and the choice of the one from which the dashboard reads.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use component_base::health::Impact;
 use endpoints::leader::{LEADER_PATH, Leader};
 use endpoints::status::Status;
 use futures::future::join_all;
@@ -12,26 +13,20 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::api::{Api, items};
-use crate::discovery::Resource;
-use crate::error::status;
-use crate::feed::{self, Feed};
+use super::access::is_forbidden;
+use crate::api::Api;
+use crate::kubeconfig::KubeconfigArgs;
 use crate::masters::agreement::{Progress, Sample};
 use crate::masters::{self, Masters, SUCCESSION_PATH};
-use crate::point_in_time::PointInTime;
-use crate::printers::{diff, title};
 
 /// The time after which a master counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
-const CHANGES_MAX: usize = 300;
-const VERSIONS_MAX: u64 = 20;
 
 /// The masters, as of the latest poll.
-pub(super) struct Cluster {
+pub(super) struct ControlPlane {
     /// The client from the kubeconfig, which may reach a load balancer.
     entry: Api,
-    /// The client of each master by name, or `None` while it has no URL.
+    /// The client of each master by name, or `None` while it has no URL. Empty if the user may not read their status.
     masters: RefCell<BTreeMap<String, Option<Api>>>,
     /// The client through which objects are read.
     reader: RefCell<Api>,
@@ -39,17 +34,22 @@ pub(super) struct Cluster {
     started: Instant,
 }
 
-impl Cluster {
-    pub(super) fn new(found: Masters) -> Cluster {
-        let cluster = Cluster {
+impl ControlPlane {
+    /// Finds the masters. A tenant, who may not, reads from the kubeconfig's server.
+    pub(super) async fn discover(flags: &KubeconfigArgs) -> Result<ControlPlane> {
+        let found = match masters::discover(flags).await {
+            Err(error) if is_forbidden(&error) => Masters { api: flags.client()?, urls: Vec::new() },
+            found => found?,
+        };
+        let control_plane = ControlPlane {
             reader: RefCell::new(found.api.clone()),
             entry: found.api,
             masters: RefCell::default(),
             progress: RefCell::default(),
             started: Instant::now(),
         };
-        cluster.set_members(found.urls);
-        cluster
+        control_plane.set_members(found.urls);
+        Ok(control_plane)
     }
 
     fn set_members(&self, members: Vec<(String, String)>) {
@@ -61,24 +61,17 @@ impl Cluster {
         self.masters.replace(members.into_iter().map(client).collect());
     }
 
-    /// Returns the document at `path`, or `None` if there is none.
-    pub(super) async fn query(&self, path: &str, query: &HashMap<String, String>) -> Result<Option<Value>> {
-        let parameter = |name: &str| query.get(name).map_or("", String::as_str);
-        let api = self.reader.borrow().clone();
-        let document = async {
-            Ok(Some(match path {
-                "/api/cluster" => self.overview().await,
-                "/api/nodes" => nodes(&api).await?,
-                "/api/changes" => changes(&api, parameter("since")).await?,
-                "/api/history" => history(&api, parameter).await?,
-                _ => return Ok(None),
-            }))
-        };
-        timeout(READ_TIMEOUT, document).await.context("the cluster did not respond in time")?
+    /// Returns a client for the master that was most up to date at the latest poll.
+    pub(super) fn reader(&self) -> Api {
+        self.reader.borrow().clone()
     }
 
-    async fn overview(&self) -> Value {
+    /// Polls the masters, and returns `{members, problems, lease}`. A tenant gets only the lease.
+    pub(super) async fn overview(&self) -> Value {
         let masters = self.masters.borrow().clone();
+        if masters.is_empty() {
+            return json!({"members": [], "problems": [], "lease": self.entry.get(LEADER_PATH).await.ok()});
+        }
         let probes = join_all(masters.values().map(|api| probe(api.as_ref()))).await;
         let mut members = Vec::new();
         let mut reachable = Vec::new();
@@ -93,12 +86,14 @@ impl Cluster {
                         is_leader: probe.status.role == "Leader",
                         applied_index: probe.status.replica.applied_index,
                     });
-                    // After a restore, the former masters are not members, so only this task sees them.
-                    let succession = probe.status.tasks.iter().filter(|task| task.name == "succession");
-                    problems
-                        .extend(succession.filter_map(|task| Some(task.problem.as_ref()?.reason.clone())));
+                    problems.extend(task_problems(name, &probe.status));
                     reachable.push((api, probe));
                     member
+                }
+                // No master was up at the start, or the right has been withdrawn since.
+                Err(error) if is_forbidden(&error) => {
+                    self.masters.borrow_mut().clear();
+                    continue;
                 }
                 Err(error) => json!({"error": format!("{error:#}")}),
             };
@@ -153,53 +148,15 @@ async fn probe(api: Option<&Api>) -> Result<Probe> {
     timeout(PROBE_TIMEOUT, both).await.map_err(|_| anyhow!("no response in time"))?
 }
 
-async fn nodes(api: &Api) -> Result<Value> {
-    let summary = |node: &Value| {
-        let status = &node["status"];
-        let is_ready =
-            items(&status["conditions"]).iter().any(|it| it["type"] == "Ready" && it["status"] == "True");
-        json!({"name": node["metadata"]["name"], "ready": is_ready, "address": status["addresses"][0]["address"]})
-    };
-    Ok(items(&api.get("/api/v1/nodes?resourceVersion=0").await?["items"]).iter().map(summary).collect())
-}
-
-async fn changes(api: &Api, since: &str) -> Result<Value> {
-    let mut feed = Feed { since: since.to_owned(), ..Feed::default() };
-    let page = feed.next_page(api).await?;
-    let all = items(&page["changes"]);
-    let entries = all[all.len().saturating_sub(CHANGES_MAX)..].iter().map(|change| {
-        let mut entry = change.clone();
-        entry["title"] = title(change).into();
-        entry["summary"] = feed::summary(change, false).into();
-        entry["isRequest"] = feed::is_request(change).into();
-        entry
-    });
-    Ok(json!({"changes": entries.collect::<Value>(), "revision": feed.since, "more": page["more"]}))
-}
-
-/// Returns the latest changes of an object, newest first, each with its diff.
-async fn history<'a>(api: &Api, parameter: impl Fn(&str) -> &'a str) -> Result<Value> {
-    let (group, version) = parameter("apiVersion").split_once('/').unwrap_or(("", parameter("apiVersion")));
-    let is_name = |text: &str| text.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'.' || it == b'-');
-    anyhow::ensure!(
-        [group, version, parameter("resource")].into_iter().all(is_name),
-        "invalid resource type"
-    );
-    let [group, version, plural] = [group, version, parameter("resource")].map(str::to_owned);
-    let resource = Resource { group, version, plural, namespaced: true, ..Resource::default() };
-    let path = resource.path(parameter("namespace"), parameter("name"));
-    let history = feed::history(api, &path, VERSIONS_MAX).await?;
-    let read = async |revision| match feed::version(api, &path, PointInTime::Revision(revision)).await {
-        Err(error) if status(&error)["code"] == 410 => Ok(Value::Null),
-        version => version,
-    };
-    let mut changes = items(&history["changes"]).to_vec();
-    let mut before = read(changes.first().map_or(1, feed::revision).saturating_sub(1)).await?;
-    for change in &mut changes {
-        let after = read(feed::revision(change)).await?;
-        change["diff"] = diff::preview(&before, &after).into();
-        before = after;
+/// Describes the failing background jobs that make `xebec status` degraded.
+fn task_problems(master: &str, status: &Status) -> Vec<String> {
+    let mut problems = Vec::new();
+    for task in &status.tasks {
+        if let Some(problem) = &task.problem
+            && task.impact != Impact::Warning
+        {
+            problems.push(format!("task {} on {master} has been {problem}", task.name));
+        }
     }
-    changes.reverse();
-    Ok(changes.into())
+    problems
 }
