@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-pub(crate) use apimachinery::json::{fields, items, text};
+pub(crate) use apimachinery::json::{fields, items, strings, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -14,12 +14,12 @@ use client::kube::{Client, Config};
 use http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER, USER_AGENT, WARNING};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
+use jiff::Timestamp;
 use serde_json::{Value, json};
-use tokio::sync::OnceCell;
 use transport::Route;
 
 use crate::error::{StatusError, Verbatim};
-use crate::terminal;
+use crate::{credential_plugin, terminal};
 
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const MERGE_PATCH: &str = "application/merge-patch+json";
@@ -30,14 +30,28 @@ const RESPONSE_BYTES_MAX: usize = u32::MAX as usize;
 const RETRIES_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PAGE_SIZE: u64 = 500;
+// The values of `-v` from which kubectl logs these.
+const LOG_REQUESTS: u8 = 6;
+const LOG_HEADERS: u8 = 7;
+const LOG_BODIES: u8 = 8;
+
+/// An HTTP client, and the time at which its credentials expire.
+struct Connection {
+    client: Client,
+    expiry: Option<Timestamp>,
+}
 
 /// A client for one API server, with the credentials of a kubeconfig.
 #[derive(Clone)]
 pub struct Api {
     /// Created on first use, because that needs a runtime and may run a credential plugin.
-    client: Arc<OnceCell<Client>>,
+    connection: Arc<tokio::sync::Mutex<Option<Connection>>>,
     pub(crate) config: Arc<Config>,
     timeout: Option<Duration>,
+    /// The value of `-v`.
+    pub(crate) verbosity: u8,
+    /// The number of items in each page of a list, or 0 for a single page.
+    pub(crate) page_size: u64,
     /// The warnings that have been printed.
     warnings: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -64,7 +78,14 @@ impl std::fmt::Debug for Api {
 
 impl Api {
     pub(crate) fn new(config: Config, timeout: Option<Duration>) -> Api {
-        Api { client: Arc::default(), config: Arc::new(config), timeout, warnings: Arc::default() }
+        Api {
+            connection: Arc::default(),
+            config: Arc::new(config),
+            timeout,
+            verbosity: 0,
+            page_size: PAGE_SIZE,
+            warnings: Arc::default(),
+        }
     }
 
     /// Returns the server's address and the credentials, for a client of the caller's own.
@@ -95,7 +116,30 @@ impl Api {
         config.cluster_url = url.parse().with_context(|| format!("invalid server URL {url:?}"))?;
         anyhow::ensure!(config.cluster_url.scheme_str() == Some("https"), "{url} is not an HTTPS URL");
         config.tls_server_name = None;
-        Ok(Api::new(config, self.timeout))
+        Ok(Api { connection: Arc::default(), config: Arc::new(config), ..self.clone() })
+    }
+
+    async fn client(&self) -> Result<Client> {
+        let mut connection = self.connection.lock().await;
+        if let Some(Connection { client, expiry }) = &*connection
+            && credential_plugin::is_valid(*expiry)
+        {
+            return Ok(client.clone());
+        }
+        let mut config = self.config();
+        let expiry = credential_plugin::resolve(&mut config.auth_info).await?;
+        let client = kubeconfig::client(&config, Route::external())
+            .map_err(|error| anyhow!("failed to load the kubeconfig's credentials: {error}"))?;
+        *connection = Some(Connection { client: client.clone(), expiry });
+        Ok(client)
+    }
+
+    /// Logs a line in klog's format. Credentials are added to a request later, so they never appear.
+    fn log(&self, level: u8, line: impl FnOnce() -> String) {
+        if self.verbosity >= level {
+            let time = jiff::Zoned::now().strftime("%m%d %H:%M:%S%.6f").to_string();
+            terminal::notice(None, &format!("I{time} {:7} api.rs] {}", std::process::id(), line()));
+        }
     }
 
     /// Sends a request once, and returns the status and body of any response. The URI's host is ignored.
@@ -108,16 +152,21 @@ impl Api {
     pub(crate) async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Body>> {
         *request.uri_mut() = request.uri().path_and_query().map_or("/", |path| path.as_str()).parse()?;
         request.headers_mut().insert(USER_AGENT, HeaderValue::from_static(AGENT));
-        let client = self
-            .client
-            .get_or_try_init(|| std::future::ready(kubeconfig::client(&self.config, Route::external())))
-            .await;
-        let client =
-            client.map_err(|error| anyhow!("failed to load the kubeconfig's credentials: {error}"))?;
+        let client = Box::pin(self.client()).await?;
+        let subject = format!("verb=\"{}\" url=\"{}{}\"", request.method(), self.server(), request.uri());
+        self.log(LOG_HEADERS, || format!("\"Request\" {subject} headers={:?}", request.headers()));
+        self.log(LOG_BODIES, || {
+            format!("\"Request Body\" body={:?}", String::from_utf8_lossy(request.body()))
+        });
+        let started = Instant::now();
         let pending = client.send(request.map(Body::from));
         let response = tokio::time::timeout(self.timeout.unwrap_or(Duration::MAX), pending).await;
         let response = response.map_err(|_| anyhow!("{} did not respond in time", self.server()))?;
         let response = response.map_err(|error| self.connection_error(error.into()))?;
+        self.log(LOG_REQUESTS, || {
+            let milliseconds = started.elapsed().as_millis();
+            format!("\"Response\" {subject} status=\"{}\" milliseconds={milliseconds}", response.status())
+        });
         for warning in response.headers().get_all(WARNING) {
             let warning = String::from_utf8_lossy(warning.as_bytes());
             let quoted = warning.splitn(3, ' ').nth(2).unwrap_or_default();
@@ -161,9 +210,15 @@ impl Api {
         }
     }
 
+    async fn call(&self, request: Request<Bytes>) -> Result<Value> {
+        let document = decode(self.open(request).await?).await?;
+        self.log(LOG_BODIES, || format!("\"Response Body\" body={document}"));
+        Ok(document)
+    }
+
     /// Fetches a document in the media type `accept`.
     pub(crate) async fn get_as(&self, path: &str, accept: &str) -> Result<Value> {
-        decode(self.open(Request::get(path).header(ACCEPT, accept).body(Bytes::new())?).await?).await
+        self.call(Request::get(path).header(ACCEPT, accept).body(Bytes::new())?).await
     }
 
     /// Fetches a JSON document.
@@ -174,27 +229,65 @@ impl Api {
     /// Sends a JSON body of the given media type.
     pub async fn write(&self, method: Method, path: &str, media_type: &str, body: &Value) -> Result<Value> {
         let request = Request::builder().method(method).uri(path).header(CONTENT_TYPE, media_type);
-        decode(self.open(request.header(ACCEPT, JSON).body(body.to_string().into())?).await?).await
+        self.call(request.header(ACCEPT, JSON).body(body.to_string().into())?).await
+    }
+
+    /// Asks whether the user has `verb` on a resource in `namespace`, or in all if that is empty.
+    pub(crate) async fn is_allowed(
+        &self,
+        verb: &str,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+    ) -> Result<bool> {
+        let review = serde_json::json!({
+            "apiVersion": "authorization.k8s.io/v1",
+            "kind": "SelfSubjectAccessReview",
+            "spec": {"resourceAttributes": {"verb": verb, "group": group, "resource": resource, "namespace": namespace}},
+        });
+        let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+        Ok(self.write(Method::POST, path, JSON, &review).await?["status"]["allowed"] == true)
     }
 
     /// Fetches all pages of a list or a Table. `revision` selects an earlier state unless it is empty.
     pub(crate) async fn list(&self, path: &str, accept: &str, revision: &str) -> Result<Value> {
-        let path = with_query(path, &[("limit", &PAGE_SIZE.to_string())]);
-        let exact = if revision.is_empty() { "" } else { "Exact" };
-        let first = with_query(&path, &[("resourceVersion", revision), ("resourceVersionMatch", exact)]);
-        let mut list = self.get_as(&first, accept).await?;
-        let field = if list["kind"] == "Table" { "rows" } else { "items" };
-        let mut token = remove(&mut list, "/metadata/continue").unwrap_or_default();
-        while !text(&token).is_empty() {
-            let mut page = self.get_as(&with_query(&path, &[("continue", text(&token))]), accept).await?;
-            token = remove(&mut page, "/metadata/continue").unwrap_or_default();
+        let mut list = Value::Null;
+        let append = |mut page: Value| {
+            if list.is_null() {
+                list = page;
+                return;
+            }
+            let field = if list["kind"] == "Table" { "rows" } else { "items" };
             match (&mut list[field], page[field].take()) {
                 (Value::Array(all), Value::Array(more)) => all.extend(more),
                 (all @ Value::Null, more) => *all = more,
                 _ => {}
             }
-        }
+        };
+        self.for_each_page(path, accept, revision, append).await?;
         Ok(list)
+    }
+
+    /// Like [`Self::list`], but holds only one page at a time.
+    pub(crate) async fn for_each_page(
+        &self,
+        path: &str,
+        accept: &str,
+        revision: &str,
+        mut handle: impl FnMut(Value),
+    ) -> Result<()> {
+        let path = with_query(path, &[("limit", &self.page_size.to_string())]);
+        let exact = if revision.is_empty() { "" } else { "Exact" };
+        let mut next = with_query(&path, &[("resourceVersion", revision), ("resourceVersionMatch", exact)]);
+        loop {
+            let mut page = self.get_as(&next, accept).await?;
+            let token = remove(&mut page, "/metadata/continue").unwrap_or_default();
+            handle(page);
+            if text(&token).is_empty() {
+                return Ok(());
+            }
+            next = with_query(&path, &[("continue", text(&token))]);
+        }
     }
 
     /// Starts a streaming GET.

@@ -2,39 +2,53 @@
 
 mod api_resources;
 mod apply;
+mod attach;
+mod auth;
+mod autoscale;
+mod certificate;
 mod changes;
+mod cluster_info;
 mod config;
+mod cp;
+mod create;
+mod creation;
 mod dashboard;
 mod delete;
 mod describe;
 mod diff;
+mod drain;
 mod dry_run;
+mod edit;
+mod events;
 mod exec;
+mod explain;
+mod expose;
 mod get;
 pub(crate) mod history;
+mod label;
 mod logs;
+mod mutation;
+mod patch;
+mod port_forward;
+mod replace;
 mod rollout;
+mod run;
 mod scale;
+mod set;
+mod taint;
+mod top;
 mod trace;
 mod undo;
 mod user;
 mod version;
+mod wait;
 
-use std::ffi::OsString;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::error::ErrorKind;
-use clap::{ArgAction, ArgMatches, Subcommand};
+use clap::Subcommand;
 
-use crate::{error, terminal};
-
-/// The verbs that implement a subset of the kubectl verb of the same name.
-const SHARED_VERBS: &str = "api-resources apply config delete describe exec get logs rollout scale version";
-/// The verbs that only kubectl has.
-const KUBECTL_VERBS: &str = "annotate api-versions attach auth autoscale certificate cluster-info cordon cp create \
-    debug drain edit events explain expose kustomize label patch port-forward proxy replace run set taint top \
-    uncordon wait";
+use crate::error;
 
 /// The client commands. Each variant takes its help text from the type that it wraps.
 #[derive(Subcommand, Debug)]
@@ -43,6 +57,31 @@ pub enum Command {
     Get(get::Get),
     Describe(describe::Describe),
     Apply(apply::Apply),
+    Create(Box<create::Create>),
+    Run(run::Run),
+    Expose(expose::Expose),
+    Autoscale(autoscale::Autoscale),
+    Edit(edit::Edit),
+    Patch(patch::Patch),
+    Replace(replace::Replace),
+    Label(label::Label),
+    Annotate(label::Annotate),
+    Set(set::Set),
+    Wait(wait::Wait),
+    Attach(attach::Attach),
+    Cp(cp::Cp),
+    PortForward(port_forward::PortForward),
+    Top(top::Top),
+    Events(events::Events),
+    Explain(explain::Explain),
+    Auth(auth::Auth),
+    Certificate(certificate::Certificate),
+    Cordon(drain::Cordon),
+    Uncordon(drain::Uncordon),
+    Drain(drain::Drain),
+    Taint(taint::Taint),
+    ClusterInfo(cluster_info::ClusterInfo),
+    ApiVersions(api_resources::ApiVersions),
     Delete(delete::Delete),
     Logs(logs::Logs),
     Exec(exec::Exec),
@@ -82,6 +121,31 @@ impl Command {
             Command::Get(command) => return command.run().await,
             Command::Describe(command) => return command.run().await,
             Command::Apply(command) => return command.run().await,
+            Command::Create(command) => return command.run().await,
+            Command::Run(command) => return command.run().await,
+            Command::Expose(command) => return command.run().await,
+            Command::Autoscale(command) => return command.run().await,
+            Command::Edit(command) => return command.run().await,
+            Command::Patch(command) => return command.run().await,
+            Command::Replace(command) => return command.run().await,
+            Command::Label(command) => return command.run().await,
+            Command::Annotate(command) => return command.run().await,
+            Command::Set(command) => return command.run().await,
+            Command::Wait(command) => return command.run().await,
+            Command::Attach(command) => return command.run().await,
+            Command::Cp(command) => return command.run().await,
+            Command::PortForward(command) => command.run().await?,
+            Command::Top(command) => command.run().await?,
+            Command::Events(command) => command.run().await?,
+            Command::Explain(command) => command.run().await?,
+            Command::Auth(command) => return command.run().await,
+            Command::Certificate(command) => return command.run().await,
+            Command::Cordon(command) => return command.run().await,
+            Command::Uncordon(command) => return command.run().await,
+            Command::Drain(command) => return command.run().await,
+            Command::Taint(command) => return command.run().await,
+            Command::ClusterInfo(command) => command.run().await?,
+            Command::ApiVersions(command) => command.run().await?,
             Command::Delete(command) => return command.run().await,
             Command::Logs(command) => command.run().await?,
             Command::Exec(command) => return command.run().await,
@@ -100,72 +164,4 @@ impl Command {
         }
         Ok(ExitCode::SUCCESS)
     }
-}
-
-/// Parses the arguments of a program that includes these commands, and exits if they are invalid. As with kubectl,
-/// flags may precede the verb, and the exit code is then 1.
-pub fn parse(program: clap::Command, arguments: Vec<OsString>) -> ArgMatches {
-    let arguments = plain_switches(&program, verb_first(arguments));
-    let verb = arguments.get(1).and_then(|verb| verb.to_str()).unwrap_or_default();
-    program.try_get_matches_from(&arguments).unwrap_or_else(|error| {
-        let is_among = |verbs: &str| verbs.split(' ').any(|known| known == verb);
-        if is_among(KUBECTL_VERBS) {
-            error::report(&anyhow::anyhow!("`xebec {verb}` is not supported; use `kubectl {verb}`"));
-            std::process::exit(1);
-        }
-        if error.use_stderr() && Command::has_subcommand(verb) && verb != "diff" {
-            // There is nowhere to report a failure.
-            let _ = error.print();
-            let is_unknown =
-                matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
-            if is_unknown && is_among(SHARED_VERBS) {
-                terminal::notice(
-                    None,
-                    &format!(
-                        "`xebec {verb}` supports a subset of `kubectl {verb}`; use kubectl for the rest."
-                    ),
-                );
-            }
-            std::process::exit(1);
-        }
-        error.exit()
-    })
-}
-
-/// Rewrites `--switch=true` to `--switch` and drops `--switch=false`. kubectl accepts these forms for every switch.
-fn plain_switches(program: &clap::Command, arguments: Vec<OsString>) -> Vec<OsString> {
-    let verb = arguments.get(1).and_then(|verb| verb.to_str()).filter(|verb| Command::has_subcommand(verb));
-    let Some(verb) = verb.and_then(|verb| program.find_subcommand(verb)) else { return arguments };
-    let flags = verb.get_subcommands().chain([verb]).flat_map(clap::Command::get_arguments);
-    let switches = flags.filter(|flag| matches!(flag.get_action(), ArgAction::SetTrue));
-    let switches: Vec<String> = switches.filter_map(|flag| Some(format!("--{}", flag.get_long()?))).collect();
-    let end = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
-    let mut plain: Vec<OsString> = Vec::new();
-    for argument in &arguments[..end] {
-        match argument.to_str().and_then(|argument| argument.split_once('=')) {
-            Some((flag, value @ ("true" | "false"))) if switches.iter().any(|switch| switch == flag) => {
-                plain.retain(|earlier| earlier != flag);
-                plain.extend((value == "true").then(|| OsString::from(flag)));
-            }
-            _ => plain.push(argument.clone()),
-        }
-    }
-    plain.extend_from_slice(&arguments[end..]);
-    plain
-}
-
-/// Moves the verb of a command line such as `xebec -n web get pods` ahead of the flags, which belong to it.
-fn verb_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let mut at = 1;
-    while let Some(flag) = arguments.get(at).and_then(|it| it.to_str()).filter(|it| it.starts_with('-')) {
-        if matches!(flag, "-h" | "--help" | "-V" | "--version") {
-            return arguments;
-        }
-        let takes_next = flag != "-A" && !flag.contains('=') && (flag.starts_with("--") || flag.len() == 2);
-        at += 1 + usize::from(takes_next);
-    }
-    if let Some(leading) = arguments.get_mut(1..=at) {
-        leading.rotate_right(1);
-    }
-    arguments
 }

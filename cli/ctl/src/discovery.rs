@@ -112,6 +112,11 @@ impl Discovery {
         Discovery(resources)
     }
 
+    /// Returns every version of each resource type.
+    pub(crate) fn all(&self) -> &[Resource] {
+        &self.0
+    }
+
     /// Returns the preferred version of each resource type.
     pub(crate) fn preferred(&self) -> impl Iterator<Item = &Resource> {
         let mut seen = std::collections::HashSet::new();
@@ -123,11 +128,11 @@ impl Discovery {
     pub(crate) fn find(&self, name: &str) -> Result<&Resource> {
         let (wanted, rest) = name.split_once('.').unwrap_or((name, ""));
         let is_wanted = |name: &String| name.eq_ignore_ascii_case(wanted);
-        let in_group = || {
-            self.0
-                .iter()
-                .filter(|it| ["", &it.group, &format!("{}.{}", it.version, it.group)].contains(&rest))
-        };
+        let is_group =
+            |it: &&Resource| ["", &it.group, &format!("{}.{}", it.version, it.group)].contains(&rest);
+        // `ingresses.networking` is enough, unless a group has exactly that name.
+        let abbreviated = self.0.iter().filter(|it| it.group.starts_with(&format!("{rest}.")));
+        let in_group = || self.0.iter().filter(is_group).chain(abbreviated.clone());
         let by_name = in_group().find(|it| [&it.plural, &it.singular, &it.kind].into_iter().any(is_wanted));
         match by_name.or_else(|| in_group().find(|it| it.short_names.iter().any(is_wanted))) {
             Some(resource) if !wanted.is_empty() => Ok(resource),

@@ -43,7 +43,8 @@ impl Feed {
     }
 }
 
-async fn fetch(api: &Api, query: &[(&str, &str)]) -> Result<Value> {
+/// Fetches one page of the feed.
+pub(crate) async fn fetch(api: &Api, query: &[(&str, &str)]) -> Result<Value> {
     let page = found(api.get(&with_query(PATH, query)).await)?;
     page.context("the server has no change feed; it is not Xebec, or needs an upgrade")
 }

@@ -4,17 +4,20 @@
 //! The first of these applies: `--kubeconfig` or `--dir`, `$KUBECONFIG`, `$XEBEC_DIR`, `~/.kube/config`, the master
 //! on this host, and a [recorded](crate::cluster_dirs) local cluster.
 
+pub(crate) mod overrides;
+
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use client::kube::Config;
 use client::kube::config::Kubeconfig;
 
+use self::overrides::Overrides;
 use crate::api::Api;
-use crate::point_in_time::parse_duration;
+use crate::error::Verbatim;
 use crate::{cluster_dirs, terminal};
 
 const ADMIN_KUBECONFIG: &str = "admin.kubeconfig";
@@ -33,6 +36,8 @@ pub struct KubeconfigArgs {
     /// Name of the kubeconfig context to use.
     #[arg(long, global = true, help_heading = "Connection")]
     pub context: Option<String>,
+    #[command(flatten)]
+    pub(crate) overrides: Overrides,
 }
 
 /// The connection flags of the verbs.
@@ -43,21 +48,16 @@ pub(crate) struct ConnectionArgs {
     pub(crate) namespace: Option<String>,
     #[command(flatten)]
     pub(crate) kubeconfig: KubeconfigArgs,
-    /// URL of the API server, instead of the context's.
-    #[arg(short, long, global = true, help_heading = "Connection")]
-    server: Option<http::Uri>,
-    /// Bearer token, instead of the context's credentials.
-    #[arg(long, global = true, help_heading = "Connection")]
-    token: Option<String>,
-    /// User to impersonate.
-    #[arg(long = "as", value_name = "USER", global = true, help_heading = "Connection")]
-    as_user: Option<String>,
-    /// Group to impersonate; may be repeated.
-    #[arg(long, value_name = "GROUP", global = true, requires = "as_user", help_heading = "Connection")]
-    as_group: Vec<String>,
-    /// Time to wait for each response, such as 5s; 0 means no limit.
-    #[arg(long, global = true, value_parser = parse_duration, help_heading = "Connection")]
-    request_timeout: Option<Duration>,
+}
+
+/// Nothing selects a cluster.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoKubeconfig {
+    #[error("no kubeconfig found; set KUBECONFIG, or pass --kubeconfig, or a cluster's directory as --dir")]
+    Unset,
+    /// Holds the first of the files.
+    #[error("none of the files in $KUBECONFIG exists")]
+    Missing(PathBuf),
 }
 
 /// What selects the cluster.
@@ -73,19 +73,33 @@ enum Source {
 impl KubeconfigArgs {
     /// Selects a kubeconfig as the flags of the same names would.
     pub fn new(kubeconfig: Option<PathBuf>, context: Option<String>) -> KubeconfigArgs {
-        KubeconfigArgs { kubeconfig, context, dir: None }
+        KubeconfigArgs { kubeconfig, context, ..KubeconfigArgs::default() }
     }
 
     /// Creates a client. No request is sent.
     pub fn client(&self) -> Result<Api> {
-        Ok(Api::new(self.config(self.load()?)?, None))
+        let file = match self.load() {
+            Err(error) if error.is::<NoKubeconfig>() && self.overrides.server.is_some() => {
+                Kubeconfig::default()
+            }
+            file => file?,
+        };
+        let timeout = self.overrides.request_timeout.filter(|timeout| !timeout.is_zero());
+        let mut api = Api::new(self.config(file)?, timeout);
+        api.verbosity = self.overrides.verbosity.unwrap_or(0);
+        Ok(api)
+    }
+
+    /// Returns whether any flag but `--dir` is given. These apply only to requests through [`Self::client`].
+    pub fn needs_client(&self) -> bool {
+        self.kubeconfig.is_some() || self.context.is_some() || self.overrides != Overrides::default()
     }
 
     /// Returns the directory of the selected cluster, or `None` if it must be reached through [`Self::client`], which
     /// also reports a failure to select one.
     pub fn local_dir(&self) -> Option<PathBuf> {
         match self.source() {
-            Ok(Source::Dir(dir) | Source::Recorded(dir)) if self.context.is_none() => Some(dir),
+            Ok(Source::Dir(dir) | Source::Recorded(dir)) if !self.needs_client() => Some(dir),
             _ => None,
         }
     }
@@ -102,7 +116,9 @@ impl KubeconfigArgs {
             let existing: Vec<PathBuf> =
                 std::env::split_paths(&listed).filter(|file| is_present(file)).collect();
             // Falling back to another file would send the request to another cluster.
-            ensure!(!existing.is_empty(), "none of the files in $KUBECONFIG exists");
+            if existing.is_empty() {
+                bail!(NoKubeconfig::Missing(std::env::split_paths(&listed).next().unwrap_or_default()));
+            }
             return Ok(Source::Files(existing));
         }
         let home = cluster_dirs::home().map(|home| home.join(".kube/config")).filter(|file| is_present(file));
@@ -158,11 +174,19 @@ impl KubeconfigArgs {
     }
 
     /// Returns the client configuration of the selected context.
-    pub(crate) fn config(&self, mut file: Kubeconfig) -> Result<Config> {
+    pub(crate) fn config(&self, file: Kubeconfig) -> Result<Config> {
         let name = self.context.clone().filter(|name| !name.is_empty()).or(file.current_context.clone());
-        let name = name.context("current-context is not set; select one with `xebec config use-context`")?;
-        ensure!(file.contexts.iter().any(|context| context.name == name), "context {name:?} does not exist");
-        file.current_context = Some(name);
+        let context = match name {
+            Some(name) => {
+                let named = file.contexts.iter().find(|context| context.name == name);
+                let missing =
+                    format!("Error in configuration: context was not found for specified context: {name}");
+                named.ok_or(Verbatim(missing))?.context.clone()
+            }
+            None if self.overrides.server.is_some() || self.overrides.cluster.is_some() => None,
+            None => bail!("current-context is not set; select one with `xebec config use-context`"),
+        };
+        let file = self.overrides.apply(file, context.unwrap_or_default())?;
         let mut config = kubeconfig::current_context(file).map_err(|error| anyhow::anyhow!("{error}"))?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         Ok(config)
@@ -190,9 +214,7 @@ fn only_local_cluster() -> Result<PathBuf> {
     let (running, stopped): (Vec<_>, Vec<_>) = all.iter().partition(|dir| dir.join("ready").exists());
     let candidates = if running.is_empty() { stopped } else { running };
     match candidates[..] {
-        [] => bail!(
-            "no kubeconfig found; set KUBECONFIG, or pass --kubeconfig, or a cluster's directory as --dir"
-        ),
+        [] => bail!(NoKubeconfig::Unset),
         [dir] => {
             // In a pod, kubectl would use the pod's own cluster.
             if all.len() > 1 || std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
@@ -226,20 +248,6 @@ fn explain(text: &str) {
 impl ConnectionArgs {
     /// Creates a client. No request is sent.
     pub(crate) fn api(&self) -> Result<Api> {
-        let flags = &self.kubeconfig;
-        let mut config = flags.config(flags.load()?)?;
-        if let Some(server) = &self.server {
-            ensure!(server.scheme().is_some(), "--server must be a URL, such as https://{server}");
-            config.cluster_url = server.clone();
-        }
-        if let Some(token) = &self.token {
-            config.auth_info = Default::default();
-            config.auth_info.token = Some(token.clone().into());
-        }
-        if self.as_user.is_some() {
-            config.auth_info.impersonate.clone_from(&self.as_user);
-            config.auth_info.impersonate_groups = Some(self.as_group.clone());
-        }
-        Ok(Api::new(config, self.request_timeout.filter(|timeout| !timeout.is_zero())))
+        self.kubeconfig.client()
     }
 }

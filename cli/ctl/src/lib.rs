@@ -1,14 +1,16 @@
 //! The client commands of `xebec` and `xebecctl`: kubectl's daily verbs, the commands that read and restore history,
 //! and the dashboard. The upstream counterparts are `k8s.io/kubectl` and `k8s.io/cli-runtime`.
 //!
-//! - `commands`: one module per command.
+//! - `command_line`: parsing, help, completion, and handing a command over to kubectl.
+//! - `commands`: one module per command. Those that write are layers over `commands::creation` or `commands::mutation`.
 //! - `cluster_dirs`, `kubeconfig`, `api`, `discovery` and `session`: from flags to requests.
 //! - `selection`, `manifest` and `validation`: the objects that arguments and files name.
 //! - `printers` and `terminal`: output.
 //!
 //! # Invariants
 //! - Every command is an ordinary API client with the caller's credentials. None reads a master's files.
-//! - A verb that kubectl also has keeps its flags, messages and exit codes. An unsupported flag is rejected.
+//! - A verb that kubectl also has keeps its flags, messages and exit codes. What it lacks is handed to kubectl
+//!   before any request is sent, or else rejected.
 //! - A write is sent again only if the server has reported that it did not take effect.
 //! - Nothing in the working directory selects the cluster, unless the user has named it or `xebec up` has recorded it.
 //! - All output goes through [`terminal`], which escapes control characters except in the streams of containers.
@@ -16,7 +18,9 @@
 mod api;
 mod client_key;
 pub mod cluster_dirs;
+pub mod command_line;
 mod commands;
+mod credential_plugin;
 mod discovery;
 mod error;
 mod feed;
@@ -25,16 +29,19 @@ mod manifest;
 pub mod masters;
 pub mod point_in_time;
 mod printers;
+mod remote_command;
 mod selection;
 mod session;
+mod shell;
 pub mod terminal;
 mod three_way_merge;
 mod validation;
 
 pub use api::Api;
 pub use client_key::client_key_data;
+pub use commands::Command;
 pub use commands::history::changes_table;
-pub use commands::{Command, parse};
 pub use kubeconfig::KubeconfigArgs;
 pub use printers::pretty_json;
 pub use printers::yaml::to_string as to_yaml;
+pub use validation::lint_manifests;

@@ -1,12 +1,15 @@
 //! Reading objects from files, with the line of each field. The upstream counterpart is cli-runtime's
 //! `resource.FileVisitor`.
 
+mod download;
+
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use apimachinery::selector::LabelSelector;
 use clap::Args;
 use granit_parser::{Event, Parser};
 use serde_json::Value;
@@ -18,14 +21,12 @@ use crate::session::Session;
 /// Flags that name manifest files.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct FileArgs {
-    /// File or directory with the objects, or - for standard input; may be repeated.
+    /// File, directory or URL with the objects, or - for standard input; may be repeated.
     #[arg(short, long, value_delimiter = ',')]
     pub(crate) filename: Vec<PathBuf>,
     /// Also read the subdirectories of a directory.
     #[arg(short = 'R', long)]
     recursive: bool,
-    #[arg(short, long, hide = true)]
-    kustomize: Option<String>,
 }
 
 /// An object from a file.
@@ -50,11 +51,6 @@ struct Positions {
 impl FileArgs {
     /// Reads all objects, in order.
     pub(crate) fn read(&self) -> Result<Vec<Manifest>> {
-        if let Some(dir) = &self.kustomize {
-            bail!(
-                "-k is not supported; use kubectl, or pipe the output of `kubectl kustomize {dir}` to `-f -`"
-            );
-        }
         let mut manifests = Vec::new();
         for path in &self.filename {
             if path == Path::new("-") {
@@ -63,12 +59,11 @@ impl FileArgs {
                 manifests.extend(parse("STDIN", &input)?);
                 continue;
             }
-            let is_url = path.starts_with("http:") || path.starts_with("https:");
-            ensure!(
-                !is_url,
-                "URLs are not supported; use kubectl, or pipe the output of `curl -fsSL {}` to `-f -`",
-                path.display()
-            );
+            if path.starts_with("http:") || path.starts_with("https:") {
+                let url = path.to_string_lossy();
+                manifests.extend(parse(&url, &download::download(&url)?)?);
+                continue;
+            }
             ensure!(path.exists(), "the path {path:?} does not exist");
             let files = if path.is_dir() { self.files_in(path)? } else { vec![path.clone()] };
             ensure!(
@@ -82,6 +77,15 @@ impl FileArgs {
                 manifests.extend(parse(&file.display().to_string(), &input)?);
             }
         }
+        Ok(manifests)
+    }
+
+    /// Reads the objects that match a label selector. Fails if no file is named.
+    pub(crate) fn read_matching(&self, selector: &str) -> Result<Vec<Manifest>> {
+        ensure!(!self.filename.is_empty(), "must specify one of -f and -k");
+        let selector = LabelSelector::parse(selector).context("invalid --selector")?;
+        let mut manifests = self.read()?;
+        manifests.retain(|manifest| selector.matches_object(&manifest.object));
         Ok(manifests)
     }
 
@@ -226,6 +230,16 @@ impl Manifest {
 
     /// Finds the object's type and fills in its namespace.
     pub(crate) fn resolve(&mut self, session: &Session, discovery: &Discovery) -> Result<Resource> {
+        if self.name().is_empty() {
+            let generated = !self.object["metadata"]["generateName"].is_null();
+            let hint = if generated { "; generateName is only for `create`" } else { "" };
+            bail!("{}: resource name may not be empty{hint}", self.locate("metadata.name"));
+        }
+        self.resolve_unnamed(session, discovery)
+    }
+
+    /// The same as [`Self::resolve`], for an object that the server may name.
+    pub(crate) fn resolve_unnamed(&mut self, session: &Session, discovery: &Discovery) -> Result<Resource> {
         let (name, source) = (self.name(), &self.source);
         let namespace = text(&self.object["metadata"]["namespace"]);
         let Some(resource) = discovery.of(&self.object) else {
@@ -236,11 +250,6 @@ impl Manifest {
                 self.object["apiVersion"]
             );
         };
-        if name.is_empty() {
-            let generated = !self.object["metadata"]["generateName"].is_null();
-            let hint = if generated { "; generateName is only for `kubectl create`" } else { "" };
-            bail!("{}: resource name may not be empty{hint}", self.locate("metadata.name"));
-        }
         if !resource.namespaced {
             crate::api::remove(&mut self.object, "/metadata/namespace");
         } else if namespace.is_empty() {

@@ -40,11 +40,12 @@ pub(crate) async fn get_status(api: &Api) -> Result<Status> {
     Ok(serde_json::from_value(api.get(STATUS_PATH).await?)?)
 }
 
-/// Asks the context's server for the membership. If it is down, the servers of the other contexts with the same
-/// user and CA are asked, and if all are down, the result lists those.
-pub async fn discover(flags: &KubeconfigArgs) -> Result<Masters> {
+/// Returns the name and URL of the selected server, and then those of the other contexts with the same user and CA.
+fn seeds(flags: &KubeconfigArgs, api: &Api) -> Result<Vec<(String, String)>> {
+    if flags.overrides.server.is_some() || flags.overrides.cluster.is_some() {
+        return Ok(vec![(api.server(), api.server())]);
+    }
     let file = flags.load()?;
-    let api = Api::new(flags.config(file.clone())?, None);
     let current = flags.context.as_ref().filter(|name| !name.is_empty()).or(file.current_context.as_ref());
     let entries = file.contexts.iter().filter_map(|named| {
         let context = named.context.as_ref()?;
@@ -61,6 +62,14 @@ pub async fn discover(flags: &KubeconfigArgs) -> Result<Masters> {
             seeds.push(seed);
         }
     }
+    Ok(seeds)
+}
+
+/// Asks the context's server for the membership. If it is down, the servers of the other contexts with the same
+/// user and CA are asked, and if all are down, the result lists those.
+pub async fn discover(flags: &KubeconfigArgs) -> Result<Masters> {
+    let api = flags.client()?;
+    let seeds = seeds(flags, &api)?;
     let clients: Vec<Api> = seeds.iter().filter_map(|(_, url)| api.at(url).ok()).collect();
     let ask = async |api: Api| (tokio::time::timeout(TIMEOUT, get_status(&api)).await, api);
     let mut responses: FuturesOrdered<_> = clients.into_iter().map(ask).collect();

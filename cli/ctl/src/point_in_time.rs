@@ -61,6 +61,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     }
 }
 
+/// Returns the limit that a `--timeout` flag sets, where 0 means none.
+pub(crate) fn time_limit(timeout: Duration) -> Duration {
+    if timeout.is_zero() { Duration::MAX } else { timeout }
+}
+
 /// Parses a flag value. Durations are relative to the local clock.
 pub fn parse_flag(text: &str) -> Result<PointInTime> {
     PointInTime::parse(text, Timestamp::now())

@@ -1,6 +1,8 @@
 //! The `--output` formats. The upstream counterpart is cli-runtime's `printers`.
 
 pub(crate) mod diff;
+pub(crate) mod event;
+pub(crate) mod rules;
 pub(crate) mod table;
 pub(crate) mod template;
 pub(crate) mod yaml;
@@ -83,9 +85,24 @@ impl Printer {
                 };
                 Format::CustomColumns(argument.split(',').map(column).collect::<Result<_>>()?)
             }
+            "custom-columns-file" => {
+                let text = std::fs::read_to_string(argument)
+                    .with_context(|| format!("failed to read {argument:?}"))?;
+                let (headers, paths) = text.split_once('\n').unwrap_or((&text, ""));
+                let (headers, paths) = (headers.split_whitespace(), paths.split_whitespace());
+                ensure!(
+                    headers.clone().count() == paths.clone().count(),
+                    "{argument} must have a line of headers and a line with a path for each"
+                );
+                let columns = headers
+                    .zip(paths)
+                    .map(|(header, path)| Ok((header.to_owned(), Template::relaxed(path)?)));
+                Format::CustomColumns(columns.collect::<Result<_>>()?)
+            }
             _ => bail!(
                 "unable to match a printer suitable for the output format {output:?}, allowed formats are: \
-                 custom-columns,json,jsonpath,jsonpath-as-json,jsonpath-file,name,wide,yaml"
+                 custom-columns,custom-columns-file,go-template,go-template-file,json,jsonpath,jsonpath-as-json,\
+                 jsonpath-file,kyaml,name,template,templatefile,wide,yaml"
             ),
         };
         let table = TableWriter::default();
@@ -104,7 +121,7 @@ impl Printer {
 
     /// Prints an object or a List.
     pub(crate) fn print(&mut self, mut value: Value) -> Result<()> {
-        let is_list = value["kind"] == "List";
+        let is_list = text(&value["kind"]).ends_with("List") && value["items"].is_array();
         if !self.shows_managed_fields && matches!(self.format, Format::Json | Format::Yaml) {
             remove(&mut value, "/metadata/managedFields");
             remove(&mut value, "/object/metadata/managedFields");
@@ -118,7 +135,7 @@ impl Printer {
         let is_first = std::mem::take(&mut self.is_first);
         terminal::write(match &self.format {
             Format::Json => pretty_json(&value),
-            Format::Yaml => format!("{}{}", if is_first { "" } else { "---\n" }, yaml::to_string(&value)),
+            Format::Yaml => format!("{}{}", if is_first { "" } else { "---\n" }, yaml::folded(&value)),
             Format::Name => objects.iter().map(|object| title(object) + "\n").collect(),
             Format::JsonPath(template) => return terminal::write_value(template.render(&value)?.as_bytes()),
             Format::JsonPathAsJson(template) => {
@@ -189,7 +206,12 @@ pub(crate) fn json_line(value: &Value) -> String {
 
 /// Encodes a value as `kubectl -o json` does, but with all control characters as `\u` escapes.
 pub fn pretty_json(value: &Value) -> String {
-    let (mut bytes, indented) = (Vec::new(), serde_json::ser::PrettyFormatter::with_indent(b"    "));
+    indented_json(value, b"    ")
+}
+
+/// The same with another indentation.
+pub(crate) fn indented_json(value: &Value, indent: &[u8]) -> String {
+    let (mut bytes, indented) = (Vec::new(), serde_json::ser::PrettyFormatter::with_indent(indent));
     let written = value.serialize(&mut serde_json::Serializer::with_formatter(&mut bytes, indented));
     written.expect("invariant: a JSON value can be written to memory");
     go_escaped(&String::from_utf8_lossy(&bytes), terminal::is_unsafe) + "\n"

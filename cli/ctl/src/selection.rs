@@ -1,9 +1,12 @@
 //! The objects that `TYPE NAME` arguments, selectors and files name. The upstream counterpart is cli-runtime's
 //! `resource.Builder`.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::selector::LabelSelector;
 use clap::Args;
+use component_base::Backoff;
 use serde_json::Value;
 
 use crate::api::{JSON, items, text, with_query};
@@ -12,10 +15,14 @@ use crate::manifest::FileArgs;
 use crate::session::Session;
 use crate::terminal;
 
+/// How long kubectl waits for the first pod of a workload that has just been created.
+const FIRST_POD_WAIT: Duration = Duration::from_secs(60);
+/// The pauses of a verb that polls, because its user may not be allowed to watch.
+pub(crate) const POLL: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
 /// Arguments that select any number of objects.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Selection {
     /// TYPE[,TYPE...] [NAME...], or TYPE/NAME...
     #[arg(value_name = "TYPE|NAME")]
@@ -38,9 +45,9 @@ pub(crate) struct Selection {
 pub(crate) struct OneObject {
     /// Resource type, or TYPE/NAME.
     #[arg(value_name = "TYPE")]
-    kind: String,
+    pub(crate) kind: String,
     /// Object name.
-    name: Option<String>,
+    pub(crate) name: Option<String>,
 }
 
 /// An object, or a collection if the name is empty.
@@ -50,12 +57,19 @@ pub(crate) struct Target {
     /// Empty for all namespaces and for a cluster-scoped type.
     pub(crate) namespace: String,
     pub(crate) name: String,
+    /// The file that names the object, if one does.
+    pub(crate) source: Option<String>,
 }
 
 impl Target {
     pub(crate) fn new(resource: &Resource, namespace: &str, name: &str) -> Target {
         let namespace = if resource.namespaced { namespace } else { "" };
-        Target { resource: resource.clone(), namespace: namespace.to_owned(), name: name.to_owned() }
+        Target {
+            resource: resource.clone(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            source: None,
+        }
     }
 
     pub(crate) fn path(&self) -> String {
@@ -71,10 +85,41 @@ impl Target {
     pub(crate) fn title(&self) -> String {
         format!("{}/{}", self.resource.label(), self.name)
     }
+
+    pub(crate) fn of(resource: &Resource, object: &Value) -> Target {
+        Target::new(resource, text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]))
+    }
+
+    /// Resolves `TYPE/NAME`, or the `NAME` of an object of `default_kind`.
+    pub(crate) fn parse(session: &Session, argument: &str, default_kind: &str) -> Result<Target> {
+        let (kind, name) = argument.split_once('/').unwrap_or((default_kind, argument));
+        ensure!(!kind.is_empty(), "expected TYPE/NAME, found {argument:?}");
+        ensure!(!name.is_empty(), "resource name may not be empty");
+        Ok(Target::new(session.discovery.find(kind)?, &session.namespace, name))
+    }
+
+    /// Passes each state of the object to `is_done`, with `null` while it is absent. Returns the first that it accepts.
+    pub(crate) async fn wait_until(
+        &self,
+        session: &Session,
+        mut is_done: impl FnMut(&Value) -> Result<bool>,
+    ) -> Result<Value> {
+        let list = session.api.get(&self.watch_path()).await?;
+        let revision = text(&list["metadata"]["resourceVersion"]).to_owned();
+        let mut latest = self.resource.items(list).pop().unwrap_or_default();
+        if !is_done(&latest)? {
+            let changed = |event: &str, object: &Value| {
+                latest = if event == "DELETED" { Value::Null } else { object.clone() };
+                is_done(&latest)
+            };
+            session.api.watch(&self.watch_path(), JSON, &revision, changed).await?;
+        }
+        Ok(latest)
+    }
 }
 
 /// Splits arguments into pairs of a type and a name, which is empty for a collection.
-fn pairs(arguments: &[String]) -> Result<Vec<(&str, &str)>> {
+pub(crate) fn pairs(arguments: &[String]) -> Result<Vec<(&str, &str)>> {
     let Some((types, names)) = arguments.split_first() else {
         bail!("a resource type is required; `xebec api-resources` lists them");
     };
@@ -134,8 +179,10 @@ impl Selection {
             let selector = LabelSelector::parse(&self.selector).context("invalid --selector")?;
             for mut manifest in manifests.into_iter().filter(|it| selector.matches_object(&it.object)) {
                 if let Some(resource) = session.check(manifest.resolve(session, &session.discovery)) {
-                    let namespace = text(&manifest.object["metadata"]["namespace"]);
-                    targets.push(Target::new(&resource, namespace, manifest.name()));
+                    targets.push(Target {
+                        source: Some(manifest.source),
+                        ..Target::of(&resource, &manifest.object)
+                    });
                 }
             }
             return Ok(targets);
@@ -167,6 +214,52 @@ impl Selection {
         with_query(&target.path(), if target.name.is_empty() { &selectors } else { &[] })
     }
 
+    /// Selects as the arguments and flags of the same names would.
+    pub(crate) fn from_parts(arguments: Vec<String>, selector: &str, files: FileArgs) -> Selection {
+        Selection { arguments, selector: selector.to_owned(), files, ..Selection::default() }
+    }
+
+    /// Removes and returns the `KEY=VALUE` and `KEY-` arguments, which follow the objects.
+    pub(crate) fn take_assignments(&mut self, is_assignment: fn(&str) -> bool) -> Result<Vec<String>> {
+        let count = self.arguments.iter().take_while(|argument| !is_assignment(argument)).count();
+        let assignments = self.arguments.split_off(count);
+        if let Some(late) = assignments.iter().find(|argument| !is_assignment(argument)) {
+            bail!("all resources must be specified before the changes: {late}");
+        }
+        Ok(assignments)
+    }
+
+    /// Removes and returns the last argument.
+    pub(crate) fn take_last(&mut self) -> Option<String> {
+        self.arguments.pop()
+    }
+
+    /// Returns the objects as they are in the files, for `--local`.
+    pub(crate) fn local_objects(&self) -> Result<Vec<Value>> {
+        ensure!(
+            self.arguments.is_empty() && !self.files.filename.is_empty(),
+            "you must specify resources by --filename when --local is set"
+        );
+        let manifests = self.files.read_matching(&self.selector)?;
+        Ok(manifests.into_iter().map(|manifest| manifest.object).collect())
+    }
+
+    /// Reads the objects of the targets. Those that cannot be read are reported.
+    pub(crate) async fn fetch(&self, session: &Session, targets: &[Target]) -> Vec<(Target, Value)> {
+        let mut objects = Vec::new();
+        for target in targets {
+            let found = if target.name.is_empty() {
+                session.api.list(&self.path(target), JSON, "").await.map(|list| target.resource.items(list))
+            } else {
+                session.api.get(&target.path()).await.map(|object| vec![object])
+            };
+            for object in session.check(found).unwrap_or_default() {
+                objects.push((Target::of(&target.resource, &object), object));
+            }
+        }
+        objects
+    }
+
     /// Replaces each collection by its objects.
     pub(crate) async fn expand(&self, session: &Session, targets: Vec<Target>) -> Vec<Target> {
         let mut objects = Vec::new();
@@ -189,9 +282,22 @@ impl Selection {
 
 /// Lists the pods that a label selector matches.
 pub(crate) async fn pods(session: &Session, selector: &str) -> Result<Vec<Value>> {
-    let pods = session.discovery.find("pods")?;
-    let path = with_query(&pods.path(&session.namespace, ""), &[("labelSelector", selector)]);
-    Ok(pods.items(session.api.list(&path, JSON, "").await?))
+    session.list("pods", &session.namespace, &[("labelSelector", selector)]).await
+}
+
+/// Returns the reference to an object's controller.
+pub(crate) fn controller(object: &Value) -> Option<&Value> {
+    items(&object["metadata"]["ownerReferences"]).iter().find(|owner| owner["controller"] == true)
+}
+
+/// Lists the objects of a type that a workload selects and controls.
+pub(crate) async fn controlled(session: &Session, kind: &str, workload: &Value) -> Result<Vec<Value>> {
+    let metadata = &workload["metadata"];
+    let selector = selector_text(&workload["spec"]["selector"]);
+    let mut objects =
+        session.list(kind, text(&metadata["namespace"]), &[("labelSelector", &selector)]).await?;
+    objects.retain(|object| controller(object).is_some_and(|owner| owner["uid"] == metadata["uid"]));
+    Ok(objects)
 }
 
 /// Formats a `LabelSelector` or a map of labels as a query.
@@ -204,19 +310,20 @@ pub(crate) fn selector_text(selector: &Value) -> String {
     parsed.map(|selector| selector.to_string()).unwrap_or_default()
 }
 
-/// Returns the pod that `NAME` or `TYPE/NAME` stands for, and the number of pods that it was chosen from.
-pub(crate) async fn one_pod(session: &Session, argument: &str) -> Result<(Value, usize)> {
-    let (kind, name) = argument.split_once('/').unwrap_or(("pods", argument));
-    ensure!(!name.is_empty(), "resource name may not be empty");
-    let target = Target::new(session.discovery.find(kind)?, &session.namespace, name);
+/// Returns the pod that `NAME` or `TYPE/NAME` stands for.
+pub(crate) async fn one_pod(session: &Session, argument: &str) -> Result<Value> {
+    Ok(pods_of(session, argument, FIRST_POD_WAIT).await?.swap_remove(0))
+}
+
+/// Returns the pods that `NAME` or `TYPE/NAME` stands for, the healthiest first. Fails if there is none after `wait`.
+pub(crate) async fn pods_of(session: &Session, argument: &str, wait: Duration) -> Result<Vec<Value>> {
+    let target = Target::parse(session, argument, "pods")?;
     let object = session.api.get(&target.path()).await?;
     if target.resource.is("", "pods") {
-        return Ok((object, 1));
+        return Ok(vec![object]);
     }
     let selector = selector_text(&object["spec"]["selector"]);
     ensure!(!selector.is_empty(), "{} has no pod selector", target.title());
-    let pods = pods(session, &selector).await?;
-    let count = pods.len();
     let preference = |pod: &Value| {
         let is_ready = items(&pod["status"]["conditions"])
             .iter()
@@ -229,8 +336,21 @@ pub(crate) async fn one_pod(session: &Session, argument: &str) -> Result<(Value,
             text(&metadata["creationTimestamp"]).to_owned(),
         )
     };
-    let pod = pods.into_iter().min_by_key(preference);
-    Ok((pod.with_context(|| format!("{} has no pods", target.title()))?, count))
+    let started = Instant::now();
+    let mut backoff = POLL;
+    loop {
+        let mut pods = pods(session, &selector).await?;
+        if !pods.is_empty() {
+            pods.sort_by_key(preference);
+            return Ok(pods);
+        }
+        ensure!(
+            started.elapsed() < wait && object["spec"]["replicas"] != 0,
+            "{} has no pods",
+            target.title()
+        );
+        backoff.wait().await;
+    }
 }
 
 /// Returns the names of a pod's containers, each with the suffix that kubectl prints for its type.

@@ -4,8 +4,9 @@ use std::cell::Cell;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use serde_json::Value;
 
-use crate::api::{Api, text};
+use crate::api::{Api, JSON, text, with_query};
 use crate::discovery::Discovery;
 use crate::kubeconfig::ConnectionArgs;
 use crate::{error, terminal};
@@ -45,6 +46,17 @@ impl Session {
             server_version,
             has_failed: Cell::new(false),
         })
+    }
+
+    /// Lists the objects of a type such as `replicasets.apps`, in all namespaces if `namespace` is empty.
+    pub(crate) async fn list(
+        &self,
+        kind: &str,
+        namespace: &str,
+        query: &[(&str, &str)],
+    ) -> Result<Vec<Value>> {
+        let resource = self.discovery.find(kind)?;
+        Ok(resource.items(self.api.list(&with_query(&resource.path(namespace, ""), query), JSON, "").await?))
     }
 
     /// Reports the failure of one object, so that the command can continue with the others.

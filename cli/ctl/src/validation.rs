@@ -40,6 +40,17 @@ pub(crate) fn problems(manifest: &Manifest, schema: Option<Schema<'_>>) -> Vec<S
     problems
 }
 
+/// Returns what `apply` would find wrong with the manifests in `input` without asking a server, as `SOURCE:LINE: …`.
+pub fn lint_manifests(source: &str, input: &str) -> Vec<String> {
+    let catalog = Catalog::builtin();
+    let check = |manifest: &Manifest| problems(manifest, builtin_schema(&catalog, &manifest.object));
+    match crate::manifest::parse(source, input) {
+        Ok(manifests) if manifests.is_empty() => vec![format!("{source}:1: the file has no objects")],
+        Ok(manifests) => manifests.iter().flat_map(check).collect(),
+        Err(error) => vec![format!("{error:#}")],
+    }
+}
+
 /// Returns the declared field that an unknown one most resembles.
 fn closest_field<'a>(schema: Schema<'a>, path: &str) -> Option<&'a str> {
     let mut names: Vec<&str> = path.split('.').filter_map(|step| step.split('[').next()).collect();

@@ -4,13 +4,14 @@
 mod bench;
 mod certs;
 mod check;
-mod completion;
+pub(crate) mod completion;
 mod controllers;
 mod doctor;
 mod down;
 mod drill;
 mod examples;
 mod export;
+mod fence_enforcer;
 mod import;
 mod jepsen;
 mod member;
@@ -50,6 +51,8 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Member(member::MemberCommand),
     Worker(Box<worker::WorkerArgs>),
+    #[command(hide = true)]
+    FenceEnforcer(fence_enforcer::FenceEnforcer),
     #[command(subcommand)]
     Token(token::TokenCommand),
     #[command(subcommand)]
@@ -76,7 +79,7 @@ pub(crate) enum Command {
 
 /// Returns the command line, with the examples in its help texts.
 pub(crate) fn command() -> clap::Command {
-    examples::add(Cli::command(), &[])
+    examples::add(ctl::command_line::program(Cli::command()), &[])
 }
 
 /// Runs a subcommand and returns its exit code.
@@ -90,6 +93,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Controllers(command) => controllers::run(&command)?,
         Command::Member(command) => member::run(&command)?,
         Command::Worker(worker) => worker::run(&worker)?,
+        Command::FenceEnforcer(command) => fence_enforcer::run(&command)?,
         Command::Token(command) => token::run(&command)?,
         Command::Certs(command) => return current_thread_runtime()?.block_on(certs::run(&command)),
         Command::Snapshot(command) => snapshot::run(&command)?,
@@ -114,6 +118,25 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// clap checks this only in debug builds.
+    #[test]
+    fn no_two_flags_of_a_command_share_a_name() {
+        let mut program = command();
+        program.build();
+        let mut pending = vec![&program];
+        while let Some(command) = pending.pop() {
+            let mut names = std::collections::BTreeSet::new();
+            for flag in command.get_arguments() {
+                let long = flag.get_long().map(|long| format!("--{long}"));
+                let short = flag.get_short().map(|short| format!("-{short}"));
+                for name in [Some(flag.get_id().to_string()), long, short].into_iter().flatten() {
+                    assert!(names.insert(name.clone()), "{:?} has {name} twice", command.get_bin_name());
+                }
+            }
+            pending.extend(command.get_subcommands());
+        }
+    }
 
     #[test]
     fn every_subcommand_has_a_one_line_summary() {

@@ -28,6 +28,7 @@ use crate::commands::{Cli, Command};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    ctl::command_line::completion::answer(commands::command, commands::completion::values);
     let matches = match settings::parse(commands::command()) {
         Ok(matches) => matches,
         Err(error) => return fail(&error),

@@ -59,7 +59,7 @@ pub(crate) fn parse(command: Command) -> Result<ArgMatches> {
         "worker" => with_default_dir(command, &host.join("worker")),
         _ => command,
     });
-    Ok(ctl::parse(command, args))
+    Ok(ctl::command_line::parse(command, args))
 }
 
 /// Turns `-data-dir` into `--data-dir`. etcd accepts both, and Compose files such as that of Milvus use the former.

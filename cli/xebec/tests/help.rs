@@ -10,8 +10,12 @@ fn subcommands(args: &[String]) -> Vec<String> {
     let output = output.expect("xebec starts");
     assert!(output.status.success(), "xebec {args:?} -h: {output:?}");
     let help = String::from_utf8_lossy(&output.stdout);
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let listed = listed.take_while(|line| !line.is_empty()).map(|line| {
+    let is_list = |section: &&str| match section.lines().next() {
+        Some("Options:" | "Examples:") | None => false,
+        // The top level has a section for each group.
+        Some(heading) => heading == "Commands:" || (args.is_empty() && heading.ends_with(':')),
+    };
+    let listed = help.split("\n\n").filter(is_list).flat_map(|section| section.lines().skip(1)).map(|line| {
         let (name, _) = line.trim().split_once(' ').unwrap_or_else(|| panic!("{line} has no summary"));
         name.to_owned()
     });

@@ -1,4 +1,6 @@
-//! `xebec api-resources`: lists the resource types of the server.
+//! `xebec api-resources` and `xebec api-versions`: list the resource types and the group versions of the server.
+
+use std::collections::BTreeSet;
 
 use anyhow::Result;
 use clap::Args;
@@ -22,8 +24,17 @@ pub struct ApiResources {
     /// Only the types that support all these verbs.
     #[arg(long, value_delimiter = ',')]
     verbs: Vec<String>,
+    /// Only the types in all these categories.
+    #[arg(long, value_delimiter = ',')]
+    categories: Vec<String>,
+    /// Column to sort by [default: the group].
+    #[arg(long, value_parser = ["name", "kind"])]
+    sort_by: Option<String>,
+    /// Omit the table's header.
+    #[arg(long)]
+    no_headers: bool,
     /// Output format.
-    #[arg(short, long, value_parser = ["name", "json"])]
+    #[arg(short, long, value_parser = ["name", "wide", "json"])]
     output: Option<String>,
     #[command(flatten)]
     connection: ConnectionArgs,
@@ -36,13 +47,18 @@ impl ApiResources {
         resources.retain(|it| {
             self.namespaced.is_none_or(|namespaced| it.namespaced == namespaced)
                 && self.api_group.as_ref().is_none_or(|group| it.group == *group)
+                && self.categories.iter().all(|category| it.categories.contains(category))
                 && self.verbs.iter().all(|verb| it.allows(verb))
         });
-        resources.sort_by_key(|it| (&it.group, &it.plural));
+        resources.sort_by_key(|it| match self.sort_by.as_deref() {
+            Some("name") => (&it.plural, &it.plural),
+            Some(_) => (&it.kind, &it.plural),
+            None => (&it.group, &it.plural),
+        });
         let resources = resources.into_iter();
         terminal::write(match self.output.as_deref() {
             Some("name") => resources.map(|it| it.qualify(&it.plural) + "\n").collect(),
-            Some(_) => {
+            Some("json") => {
                 let resources = resources.map(|it| {
                     json!({
                         "name": it.plural, "singularName": it.singular, "shortNames": it.short_names, "group": it.group,
@@ -53,20 +69,43 @@ impl ApiResources {
                     &json!({"apiVersion": "v1", "kind": "APIResourceList", "resources": resources.collect::<Value>()}),
                 )
             }
-            None => {
+            wide => {
                 let mut table = TableWriter::default();
-                table.header(["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"]);
+                let header =
+                    ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"];
+                let columns = if wide.is_some() { header.len() } else { header.len() - 2 };
+                if !self.no_headers {
+                    table.header(&header[..columns]);
+                }
                 for it in resources {
-                    table.row([
-                        &it.plural,
-                        &it.short_names.join(","),
-                        &it.api_version(),
-                        &it.namespaced.to_string(),
-                        &it.kind,
-                    ]);
+                    let cells = [
+                        it.plural.clone(),
+                        it.short_names.join(","),
+                        it.api_version(),
+                        it.namespaced.to_string(),
+                        it.kind.clone(),
+                        it.verbs.join(","),
+                        it.categories.join(","),
+                    ];
+                    table.row(&cells[..columns]);
                 }
                 return terminal::write(table.take());
             }
         })
+    }
+}
+
+/// List the API groups and versions that the server offers.
+#[derive(Args, Clone, Debug)]
+pub struct ApiVersions {
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+impl ApiVersions {
+    pub(super) async fn run(&self) -> Result<()> {
+        let session = Session::open(&self.connection).await?;
+        let versions: BTreeSet<String> = session.discovery.all().iter().map(|it| it.api_version()).collect();
+        versions.iter().try_for_each(terminal::line)
     }
 }

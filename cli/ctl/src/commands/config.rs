@@ -1,4 +1,6 @@
-//! `xebec config`: shows and edits the contexts of kubeconfig files. Fields that it does not know are kept.
+//! `xebec config`: shows and edits kubeconfig files. Fields that it does not know are kept.
+
+mod entries;
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -9,7 +11,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::api::{items, text};
-use crate::kubeconfig::ConnectionArgs;
+use crate::kubeconfig::{ConnectionArgs, NoKubeconfig};
 use crate::printers::table::TableWriter;
 use crate::printers::{Printer, pretty_json, yaml};
 use crate::terminal;
@@ -17,7 +19,7 @@ use crate::terminal;
 const CURRENT: &str = "current-context";
 const LISTS: [&str; 3] = ["clusters", "contexts", "users"];
 
-/// Show, select and edit the contexts of a kubeconfig.
+/// Show, select and edit the contexts, clusters and users of a kubeconfig.
 #[derive(Args, Clone, Debug)]
 pub struct Config {
     #[command(subcommand)]
@@ -33,6 +35,7 @@ enum Action {
     /// List the contexts.
     GetContexts {
         /// Contexts to list [default: all].
+        #[arg(value_name = "CONTEXT")]
         names: Vec<String>,
         /// Output format.
         #[arg(short, long, value_parser = ["name", "json"])]
@@ -45,26 +48,57 @@ enum Action {
     #[command(alias = "use")]
     UseContext {
         /// Name of the context.
+        #[arg(value_name = "CONTEXT")]
         name: String,
     },
-    /// Create a context, or change its cluster, user or namespace.
+    /// Create a context, or change its --cluster, --user or --namespace.
     SetContext {
         /// Name of the context.
-        #[arg(required_unless_present = "current", conflicts_with = "current")]
+        #[arg(value_name = "CONTEXT", required_unless_present = "current", conflicts_with = "current")]
         name: Option<String>,
         /// Change the current context.
         #[arg(long)]
         current: bool,
-        /// Name of a cluster entry.
+    },
+    /// Create a cluster, or change its --server, --certificate-authority, --tls-server-name or --insecure-skip-tls-verify.
+    SetCluster {
+        /// Name of the cluster.
+        cluster: String,
+        /// Store the certificate instead of its path.
         #[arg(long)]
-        cluster: Option<String>,
-        /// Name of a user entry.
+        embed_certs: bool,
+    },
+    /// Create a user, or change its --token, --client-certificate or --client-key.
+    SetCredentials {
+        /// Name of the user.
+        authinfo: String,
+        /// Store the certificate and key instead of their paths.
         #[arg(long)]
-        user: Option<String>,
+        embed_certs: bool,
+    },
+    /// Remove current-context, an entry such as users.NAME, or a setting such as contexts.NAME.namespace.
+    Unset {
+        /// What to remove.
+        property: String,
+    },
+    /// List the clusters.
+    GetClusters,
+    /// List the users.
+    GetUsers,
+    /// Delete a cluster.
+    DeleteCluster {
+        /// Name of the cluster.
+        cluster: String,
+    },
+    /// Delete a user.
+    DeleteUser {
+        /// Name of the user.
+        authinfo: String,
     },
     /// Rename a context.
     RenameContext {
         /// Name of the context.
+        #[arg(value_name = "CONTEXT")]
         name: String,
         /// Its new name.
         new_name: String,
@@ -72,6 +106,7 @@ enum Action {
     /// Delete a context.
     DeleteContext {
         /// Name of the context.
+        #[arg(value_name = "CONTEXT")]
         name: String,
     },
     /// Print the merged kubeconfig without its credentials.
@@ -82,6 +117,9 @@ enum Action {
         /// Include the credentials.
         #[arg(long)]
         raw: bool,
+        /// Include the credentials, and the contents of the files that they are in.
+        #[arg(long)]
+        flatten: bool,
         /// Output format: yaml, json or jsonpath=TEMPLATE.
         #[arg(short, long, default_value = "yaml")]
         output: String,
@@ -116,11 +154,12 @@ impl Files {
         entries
     }
 
-    /// Returns the file that defines a context, and its position there.
-    fn context(&self, name: &str) -> Result<(usize, usize)> {
-        let position = |file: &Value| items(&file["contexts"]).iter().position(|entry| entry["name"] == name);
+    /// Returns the file that defines a `context`, `cluster` or `user`, and its position there.
+    fn find(&self, kind: &str, name: &str) -> Result<(usize, usize)> {
+        let position =
+            |file: &Value| items(&file[format!("{kind}s")]).iter().position(|entry| entry["name"] == name);
         let found = self.0.iter().enumerate().find_map(|(index, (_, file))| Some((index, position(file)?)));
-        found.with_context(|| format!("no context exists with the name: {name:?}"))
+        found.with_context(|| format!("no {kind} exists with the name: {name:?}"))
     }
 
     fn edit(&mut self, index: usize, change: impl FnOnce(&mut Value)) -> Result<()> {
@@ -148,9 +187,40 @@ fn replace(path: &Path, content: &str) -> std::io::Result<()> {
 }
 
 impl Config {
+    /// Returns the kubeconfig files. A subcommand that adds an entry creates the first one if there is none.
+    fn paths(&self) -> Result<Vec<PathBuf>> {
+        let paths = self.connection.kubeconfig.files();
+        if !matches!(
+            self.action,
+            Action::SetCluster { .. }
+                | Action::SetCredentials { .. }
+                | Action::SetContext { current: false, .. }
+        ) {
+            return paths;
+        }
+        let path = match paths {
+            Ok(paths) if paths[0].exists() => return Ok(paths),
+            Ok(mut paths) => paths.swap_remove(0),
+            Err(error) => match error.downcast()? {
+                NoKubeconfig::Missing(path) => path,
+                NoKubeconfig::Unset => {
+                    crate::cluster_dirs::home().context("$HOME is not set")?.join(".kube/config")
+                }
+            },
+        };
+        let create = || {
+            std::fs::create_dir_all(path.with_file_name(""))?;
+            let mut file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+            file.write_all(b"apiVersion: v1\nkind: Config\n")
+        };
+        create().with_context(|| format!("failed to create {}", path.display()))?;
+        Ok(vec![path])
+    }
+
     pub(super) fn run(&self) -> Result<()> {
         let flags = &self.connection.kubeconfig;
-        let mut files = Files::read(flags.files()?)?;
+        let values = &flags.overrides;
+        let mut files = Files::read(self.paths()?)?;
         let current = files.current().context("current-context is not set");
         match &self.action {
             Action::CurrentContext => terminal::line(current?),
@@ -158,42 +228,52 @@ impl Config {
                 let mut contexts = files.merged("contexts");
                 contexts.retain(|entry| names.is_empty() || names.iter().any(|name| entry["name"] == *name));
                 list(&contexts, &current.unwrap_or_default(), output.as_deref(), *no_headers)?;
-                let missing = names.iter().find(|name| files.context(name).is_err());
+                let missing = names.iter().find(|name| files.find("context", name).is_err());
                 missing.map_or(Ok(()), |name| Err(anyhow!("context {name} not found")))
             }
             Action::UseContext { name } => {
-                files.context(name)?;
+                files.find("context", name)?;
                 files.edit(0, |file| file[CURRENT] = json!(name))?;
                 terminal::line(format_args!("Switched to context {name:?}."))
             }
-            Action::SetContext { name, cluster, user, .. } => {
+            Action::SetContext { name, .. } => {
                 let name = name.clone().map_or(current, Ok)?;
-                let found = files.context(&name).ok();
-                files.edit(found.map_or(0, |(index, _)| index), |file| {
-                    let mut contexts = items(&file["contexts"]).to_vec();
-                    let old = found.map(|(_, at)| contexts.remove(at)["context"].take());
-                    let mut context = old.filter(Value::is_object).unwrap_or_else(|| json!({}));
-                    for (field, value) in
-                        [("cluster", cluster), ("user", user), ("namespace", &self.connection.namespace)]
-                    {
-                        if let Some(value) = value {
-                            context[field] = json!(value);
-                        }
-                    }
-                    contexts.insert(
-                        found.map_or(contexts.len(), |(_, at)| at),
-                        json!({"name": name, "context": context}),
-                    );
-                    file["contexts"] = contexts.into();
-                })?;
-                terminal::line(format_args!(
-                    "Context {name:?} {}.",
-                    if found.is_some() { "modified" } else { "created" }
-                ))
+                let namespace = &self.connection.namespace;
+                let patch = entries::patch(&[
+                    ("cluster", &values.cluster),
+                    ("user", &values.user),
+                    ("namespace", namespace),
+                ])?;
+                let outcome = if files.set("context", &name, &patch)? { "modified" } else { "created" };
+                terminal::line(format_args!("Context {name:?} {outcome}."))
             }
+            Action::SetCluster { cluster, embed_certs } => {
+                let patch = entries::cluster_patch(values)?;
+                let patch = if *embed_certs { entries::embedded(&patch, Path::new(""))? } else { patch };
+                files.set("cluster", cluster, &patch)?;
+                terminal::line(format_args!("Cluster {cluster:?} set."))
+            }
+            Action::SetCredentials { authinfo, embed_certs } => {
+                let patch = entries::patch(&[
+                    ("token", &values.token),
+                    ("client-certificate", &values.client_certificate),
+                    ("client-key", &values.client_key),
+                ])?;
+                let patch = if *embed_certs { entries::embedded(&patch, Path::new(""))? } else { patch };
+                files.set("user", authinfo, &patch)?;
+                terminal::line(format_args!("User {authinfo:?} set."))
+            }
+            Action::Unset { property } => {
+                files.unset(property)?;
+                terminal::line(format_args!("Property {property:?} unset."))
+            }
+            Action::GetClusters => files.print_names("clusters"),
+            Action::GetUsers => files.print_names("users"),
+            Action::DeleteCluster { cluster } => files.delete("cluster", cluster),
+            Action::DeleteUser { authinfo } => files.delete("user", authinfo),
             Action::RenameContext { name, new_name } => {
-                let (index, at) = files.context(name)?;
-                ensure!(files.context(new_name).is_err(), "the context {new_name:?} already exists");
+                let (index, at) = files.find("context", name)?;
+                ensure!(files.find("context", new_name).is_err(), "the context {new_name:?} already exists");
                 files.edit(index, |file| file["contexts"][at]["name"] = json!(new_name))?;
                 if current.is_ok_and(|current| current == *name) {
                     files.edit(0, |file| file[CURRENT] = json!(new_name))?;
@@ -201,18 +281,20 @@ impl Config {
                 terminal::line(format_args!("Context {name:?} renamed to {new_name:?}."))
             }
             Action::DeleteContext { name } => {
-                let (index, at) = files.context(name)?;
-                files.edit(index, |file| drop(file["contexts"].as_array_mut().map(|all| all.remove(at))))?;
+                files.delete("context", name)?;
                 if current.is_ok_and(|current| current == *name) {
                     terminal::warn(
                         "this removed your active context; select another with `xebec config use-context`",
                     );
                 }
-                terminal::line(format_args!("deleted context {name} from {}", files.0[index].0.display()))
+                Ok(())
             }
-            Action::View { minify, raw, output } => {
+            Action::View { minify, raw, flatten, output } => {
+                if *flatten {
+                    files.flatten()?;
+                }
                 let current = flags.context.clone().or(current.ok()).unwrap_or_default();
-                Printer::new(output)?.print(view(&files, &current, *minify, *raw)?)
+                Printer::new(output)?.print(view(&files, &current, *minify, *raw || *flatten)?)
             }
         }
     }
@@ -243,7 +325,7 @@ fn list(contexts: &[Value], current: &str, output: Option<&str>, no_headers: boo
 
 fn view(files: &Files, current: &str, is_minified: bool, has_credentials: bool) -> Result<Value> {
     let mut config = json!({"apiVersion": "v1", "kind": "Config", CURRENT: current});
-    let used = is_minified.then(|| files.context(current)).transpose()?;
+    let used = is_minified.then(|| files.find("context", current)).transpose()?;
     let used = used.map(|(index, at)| &files.0[index].1["contexts"][at]);
     for list in LISTS {
         let (mut entries, field) = (files.merged(list), list.trim_end_matches('s'));

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{ArgAction, Args, ValueEnum};
-use component_base::Backoff;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -13,12 +12,10 @@ use super::dry_run::DryRun;
 use crate::api::{JSON, items, text};
 use crate::error::{found, status};
 use crate::kubeconfig::ConnectionArgs;
-use crate::point_in_time::parse_duration;
-use crate::selection::{Selection, Target};
+use crate::point_in_time::{parse_duration, time_limit};
+use crate::selection::{POLL, Selection, Target};
 use crate::session::Session;
 use crate::terminal::{self, Progress};
-
-const POLL: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Delete objects by name, selector or file, and wait until they are gone.
 #[derive(Args, Clone, Debug)]
@@ -110,6 +107,10 @@ impl Delete {
             } else {
                 response.map(Some)
             };
+            let response = match &target.source {
+                Some(file) => response.with_context(|| format!("error when deleting {file:?}")),
+                None => response,
+            };
             if let Some(response) = session.check(response).flatten() {
                 self.announce(target)?;
                 let part = if response["kind"] == "Status" { "details" } else { "metadata" };
@@ -119,7 +120,7 @@ impl Delete {
         if self.wait && self.dry_run == DryRun::None && !session.has_failed() {
             let (started, progress) = (tokio::time::Instant::now(), Progress);
             for (target, uid) in &deleted {
-                let limit = if self.timeout.is_zero() { Duration::MAX } else { self.timeout };
+                let limit = time_limit(self.timeout);
                 let gone = wait_until_gone(&session, target, uid, &progress);
                 tokio::time::timeout(limit.saturating_sub(started.elapsed()), gone)
                     .await
@@ -136,22 +137,45 @@ impl Delete {
     }
 
     fn announce(&self, target: &Target) -> Result<()> {
-        let Target { resource, namespace, name } = target;
+        let Target { resource, namespace, name, .. } = target;
         let verb = if self.force { "force deleted" } else { "deleted" };
-        let scope = if resource.namespaced { format!(" from {namespace} namespace") } else { String::new() };
         terminal::line(match self.output.as_deref() {
             Some("name") => target.title(),
             Some(_) => {
                 json!({"apiVersion": resource.api_version(), "kind": resource.kind, "namespace": namespace, "name": name})
                     .to_string()
             }
-            None => format!("{} {name:?} {verb}{scope}{}", resource.label(), self.dry_run.suffix()),
+            None => announcement(target, verb) + self.dry_run.suffix(),
         })
     }
 }
 
+/// Returns a line such as `pod "web" deleted from shop namespace`.
+pub(super) fn announcement(Target { resource, namespace, name, .. }: &Target, verb: &str) -> String {
+    let scope = if resource.namespaced { format!(" from {namespace} namespace") } else { String::new() };
+    format!("{} {name:?} {verb}{scope}", resource.label())
+}
+
+/// Deletes an object and its dependents, and waits until it is gone. Returns whether it existed.
+pub(super) async fn delete_and_wait(
+    session: &Session,
+    target: &Target,
+    grace_period: Option<u32>,
+) -> Result<bool> {
+    let Some(object) = found(session.api.get(&target.path()).await)? else { return Ok(false) };
+    let options = json!({"propagationPolicy": "Background", "gracePeriodSeconds": grace_period});
+    found(session.api.write(Method::DELETE, &target.path(), JSON, &options).await)?;
+    wait_until_gone(session, target, &object["metadata"]["uid"], &Progress).await?;
+    Ok(true)
+}
+
 /// Waits until the object is absent or has been replaced by another of the same name.
-async fn wait_until_gone(session: &Session, target: &Target, uid: &Value, progress: &Progress) -> Result<()> {
+pub(super) async fn wait_until_gone(
+    session: &Session,
+    target: &Target,
+    uid: &Value,
+    progress: &Progress,
+) -> Result<()> {
     let mut backoff = POLL;
     loop {
         let object = match session.api.get(&target.path()).await {

@@ -2,7 +2,13 @@
 //! `describe` package, whose layout for custom resources serves here for every kind that has none of its own.
 
 mod builtin;
+mod networking;
+mod node;
 mod page;
+mod pod;
+mod policy;
+mod storage;
+mod workloads;
 
 use std::process::ExitCode;
 
@@ -51,8 +57,11 @@ impl Describe {
             let shows_events = self.show_events.unwrap_or(targets.len() == 1 && objects.len() == 1);
             for object in objects {
                 let is_secret = target.resource.is("", "secrets");
-                let events =
-                    if shows_events && !is_secret { events(&session, &object).await.ok() } else { None };
+                let events = if shows_events && builtin::has_events(&target.resource) {
+                    events(&session, &object).await.ok()
+                } else {
+                    None
+                };
                 if matches!(self.output, Report::Json | Report::Yaml) {
                     let object = if is_secret { without_values(object) } else { object };
                     described.push(
@@ -60,10 +69,10 @@ impl Describe {
                     );
                     continue;
                 }
-                let mut page = Page::default();
+                let mut page = Page::new(jiff::Timestamp::now());
                 builtin::describe(&session, &target.resource, &object, &mut page).await;
                 if let Some(events) = events {
-                    page.events(items(&events["items"]), jiff::Timestamp::now());
+                    page.events(items(&events["items"]));
                 }
                 terminal::write(terminal::highlight(&format!("{separator}{}", page.finish())))?;
                 separator = "\n\n";
@@ -72,6 +81,13 @@ impl Describe {
         self.output.print(&json!({"items": described}))?;
         Ok(session.exit_code())
     }
+}
+
+/// Describes a pod template, as `rollout` shows it.
+pub(super) fn pod_template(template: &Value) -> String {
+    let mut page = Page::new(jiff::Timestamp::now());
+    pod::template(&mut page, template);
+    page.unaligned()
 }
 
 /// Keeps only the keys of a Secret's data. `kubectl apply` leaves a copy of the values in an annotation.

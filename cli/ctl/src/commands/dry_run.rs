@@ -1,16 +1,19 @@
-//! The `--dry-run` and `--output` flags of the verbs that write.
+//! The `--dry-run`, `--validate` and `--output` flags of the verbs that write.
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use serde_json::Value;
 
+use crate::api::with_query;
 use crate::printers::{Printer, title};
 use crate::terminal;
 
 /// How far a write goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum DryRun {
+    #[value(alias = "false")]
     None,
+    #[value(alias = "true")]
     Client,
     Server,
 }
@@ -30,6 +33,16 @@ impl DryRun {
     }
 }
 
+/// What the server does about unknown and duplicate fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Validation {
+    #[value(alias = "true")]
+    Strict,
+    Warn,
+    #[value(alias = "false")]
+    Ignore,
+}
+
 #[derive(Args, Clone, Debug)]
 pub(super) struct WriteArgs {
     /// Only show the result; with `server`, the request passes validation and admission first.
@@ -38,37 +51,71 @@ pub(super) struct WriteArgs {
     /// Output format: name, json, yaml or jsonpath=TEMPLATE.
     #[arg(short, long)]
     pub(super) output: Option<String>,
+    /// Include managedFields in the output.
+    #[arg(long)]
+    show_managed_fields: bool,
+    /// Name of the field manager [default: kubectl's].
+    #[arg(long)]
+    pub(super) field_manager: Option<String>,
+    /// What to do about unknown and duplicate fields.
+    #[arg(long, value_enum, default_value = "strict", require_equals = true, num_args = 0..=1, default_missing_value = "strict")]
+    pub(super) validate: Validation,
+    /// The resourceVersion that the object must have, for the verbs with such a flag.
+    #[arg(skip)]
+    pub(super) precondition: Option<String>,
 }
 
 /// Reports the objects that a command has written.
 pub(super) struct Outcomes {
     dry_run: DryRun,
     printer: Option<Printer>,
-    objects: Vec<Value>,
 }
 
 impl WriteArgs {
+    /// Returns the flags of a verb that has only `--dry-run`.
+    pub(super) fn new(dry_run: DryRun) -> WriteArgs {
+        WriteArgs {
+            dry_run,
+            output: None,
+            show_managed_fields: false,
+            field_manager: None,
+            validate: Validation::Strict,
+            precondition: None,
+        }
+    }
+
+    /// Adds the parameters of a write to a path. `manager` is kubectl's field manager for the verb.
+    pub(super) fn path(&self, path: &str, manager: &str) -> String {
+        let manager = self.field_manager.as_deref().unwrap_or(manager);
+        let validation = format!("{:?}", self.validate);
+        with_query(
+            path,
+            &[("fieldManager", manager), ("fieldValidation", &validation), self.dry_run.parameter()],
+        )
+    }
+
+    pub(super) fn printer(&self) -> Result<Option<Printer>> {
+        let Some(output) = &self.output else { return Ok(None) };
+        let mut printer = Printer::new(output)?;
+        printer.shows_managed_fields = self.show_managed_fields;
+        Ok(Some(printer))
+    }
+
     pub(super) fn outcomes(&self) -> Result<Outcomes> {
-        let printer = self.output.as_deref().map(Printer::new).transpose()?;
-        Ok(Outcomes { dry_run: self.dry_run, printer, objects: Vec::new() })
+        Ok(Outcomes { dry_run: self.dry_run, printer: self.printer()? })
     }
 }
 
 impl Outcomes {
+    /// Prints the object in the output format, or else its name and `outcome`, such as `created`.
     pub(super) fn add(&mut self, object: Value, outcome: &str) -> Result<()> {
-        if self.printer.is_none() {
-            return terminal::write(terminal::highlight(&format!(
-                "{} {outcome}{}\n",
-                title(&object),
-                self.dry_run.suffix()
-            )));
+        if let Some(printer) = &mut self.printer {
+            return printer.print(object);
         }
-        self.objects.push(object);
-        Ok(())
-    }
-
-    pub(super) fn finish(self) -> Result<()> {
-        let count = self.objects.len();
-        self.printer.filter(|_| count > 0).map_or(Ok(()), |mut it| it.print_all(self.objects, count == 1))
+        terminal::write(terminal::highlight(&format!(
+            "{} {outcome}{}\n",
+            title(&object),
+            self.dry_run.suffix()
+        )))
     }
 }

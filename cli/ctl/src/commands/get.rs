@@ -65,6 +65,9 @@ pub struct Get {
     /// Show a subresource, such as status or scale, of the named objects.
     #[arg(long)]
     subresource: Option<String>,
+    /// Number of objects to request at a time; 0 for all [default: 500].
+    #[arg(long)]
+    chunk_size: Option<u64>,
     /// Print the response to a GET of this URL path.
     #[arg(long, value_name = "PATH", conflicts_with_all = ["arguments", "output", "watch", "selector", "at"])]
     raw: Option<String>,
@@ -100,7 +103,10 @@ impl Get {
             is_watch || !self.output_watch_events,
             "--output-watch-events option can only be used with --watch or --watch-only"
         );
-        let session = Session::open(&self.connection).await?;
+        let mut session = Session::open(&self.connection).await?;
+        if let Some(size) = self.chunk_size {
+            session.api.page_size = size;
+        }
         let targets = self.selection.targets(&session, true)?;
         match (printer, &targets[..]) {
             (printer, [target]) if is_watch => self.follow(&session, target, printer).await?,

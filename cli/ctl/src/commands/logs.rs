@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use crate::api::{text, with_query};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
-use crate::selection::{container, containers, one_pod, pods};
+use crate::selection::{container, containers, pods, pods_of};
 use crate::session::Session;
 use crate::terminal::{self, Color, Text};
 
@@ -35,6 +35,15 @@ pub struct Logs {
     /// Print the logs of all pods that match this label selector.
     #[arg(short = 'l', long)]
     selector: Option<String>,
+    /// Print the logs of all pods of a workload, with --prefix.
+    #[arg(long)]
+    all_pods: bool,
+    /// Continue with the other containers if the logs of one cannot be read.
+    #[arg(long)]
+    ignore_errors: bool,
+    /// Time to wait for a workload's first pod.
+    #[arg(long, value_parser = parse_duration, default_value = "20s")]
+    pod_running_timeout: Duration,
     /// Keep printing new lines.
     #[arg(short, long)]
     follow: bool,
@@ -72,14 +81,14 @@ impl Logs {
         let pods = match &self.selector {
             Some(selector) => pods(&session, selector).await?,
             None => {
-                let (pod, count) = one_pod(&session, self.pod.as_deref().unwrap_or_default()).await?;
-                if count > 1 {
-                    terminal::notice(
-                        None,
-                        &format!("Found {count} pods, using pod/{}", text(&pod["metadata"]["name"])),
-                    );
+                let argument = self.pod.as_deref().unwrap_or_default();
+                let mut pods = pods_of(&session, argument, self.pod_running_timeout).await?;
+                if pods.len() > 1 && !self.all_pods {
+                    let name = text(&pods[0]["metadata"]["name"]);
+                    terminal::notice(None, &format!("Found {} pods, using pod/{name}", pods.len()));
+                    pods.truncate(1);
                 }
-                vec![pod]
+                pods
             }
         };
         if pods.is_empty() {
@@ -97,7 +106,11 @@ impl Logs {
                 sources.push((name, container(pod, wanted, false)?));
             }
         }
-        let streams = sources.iter().map(|(pod, container)| self.copy(&session, pod, container));
+        let streams =
+            sources.iter().map(async |(pod, container)| match self.copy(&session, pod, container).await {
+                Err(error) if self.ignore_errors => terminal::line(format_args!("error: {error:#}")),
+                result => result,
+            });
         if self.follow {
             ensure!(
                 sources.len() <= self.max_log_requests,
@@ -134,7 +147,7 @@ impl Logs {
         let path = session.discovery.find("pods")?.path(&session.namespace, pod) + "/log";
         let mut lines = session.api.stream(&with_query(&path, &query), "application/json, */*").await?;
         let mut prefix = Text::default();
-        if self.prefix {
+        if self.prefix || self.all_pods {
             prefix.push(Some(Color::Cyan), &format!("[pod/{pod}/{container}] "));
         }
         let prefix = prefix.to_string();

@@ -1,16 +1,18 @@
 //! `xebec scale`: sets the number of replicas of any kind with a `scale` subresource.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::dry_run::{DryRun, WriteArgs};
-use crate::api::{MERGE_PATCH, text, with_query};
+use crate::api::{MERGE_PATCH, text};
 use crate::kubeconfig::ConnectionArgs;
-use crate::selection::{Selection, Target};
+use crate::point_in_time::parse_duration;
+use crate::selection::{POLL, Selection, Target};
 use crate::session::Session;
 
 /// Set the number of replicas of a Deployment, StatefulSet or other scalable object.
@@ -30,6 +32,9 @@ pub struct Scale {
     /// Scale all objects of the given types in the namespace.
     #[arg(long)]
     all: bool,
+    /// Time to wait until the replicas exist; 0 means not to wait.
+    #[arg(long, value_parser = parse_duration, default_value = "0")]
+    timeout: Duration,
     #[command(flatten)]
     write: WriteArgs,
     #[command(flatten)]
@@ -51,7 +56,6 @@ impl Scale {
                 outcomes.add(object, "scaled")?;
             }
         }
-        outcomes.finish()?;
         Ok(session.exit_code())
     }
 
@@ -70,8 +74,19 @@ impl Scale {
             patch["metadata"] = json!({"resourceVersion": version});
         }
         if self.write.dry_run != DryRun::Client {
-            let path = with_query(&path, &[self.write.dry_run.parameter()]);
+            let path = self.write.path(&path, "kubectl");
             session.api.write(Method::PATCH, &path, MERGE_PATCH, &patch).await?;
+        }
+        if self.write.dry_run == DryRun::None && !self.timeout.is_zero() {
+            let scaled = async {
+                let mut backoff = POLL;
+                while session.api.get(&path).await?["status"]["replicas"] != self.replicas {
+                    backoff.wait().await;
+                }
+                anyhow::Ok(())
+            };
+            let scaled = tokio::time::timeout(self.timeout, scaled).await.ok();
+            scaled.with_context(|| format!("timed out waiting for {:?} to be synced", target.name))??;
         }
         if let Some(replicas) = object.pointer_mut("/spec/replicas") {
             *replicas = self.replicas.into();

@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::kubeconfig::ConnectionArgs;
-use crate::printers::Report;
+use crate::printers::{Report, indented_json};
 use crate::session::{KUBERNETES_MINOR, Session};
 use crate::terminal;
 
@@ -25,14 +25,16 @@ pub struct Version {
 impl Version {
     pub(super) async fn run(&self) -> Result<()> {
         let client = format!("v1.{KUBERNETES_MINOR}.0+xebec.{}", env!("CARGO_PKG_VERSION"));
-        let mut report = json!({"clientVersion": {"gitVersion": client}});
+        let mut report = json!({"clientVersion": {"major": "1", "minor": KUBERNETES_MINOR.to_string(), "gitVersion": client}});
         let mut lines = format!("Client Version: {client}\n");
         let session = if self.client { Ok(None) } else { Session::open(&self.connection).await.map(Some) };
         if let Ok(Some(session)) = &session {
-            report["serverVersion"] = json!({"gitVersion": session.server_version});
+            report["serverVersion"] = session.api.get("/version").await?;
             lines += &format!("Server Version: {}\n", session.server_version);
         }
-        if !self.output.print(&report)? {
+        if self.output == Report::Json {
+            terminal::write(indented_json(&report, b"  "))?;
+        } else if !self.output.print(&report)? {
             terminal::write(lines)?;
         }
         session.map(drop)

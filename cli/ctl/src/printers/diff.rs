@@ -29,9 +29,7 @@ pub(crate) fn unified(titles: Option<[&str; 2]>, versions: [&Value; 2]) -> Strin
 /// Returns a diff for display without being asked for the content: it has no bookkeeping fields, and shows of a
 /// Secret only which values differ.
 pub(crate) fn preview(before: &Value, after: &Value) -> String {
-    let is_secret = [before, after].iter().any(|it| it["apiVersion"] == "v1" && it["kind"] == "Secret");
-    let [before, after] = [(before, after, "before"), (after, before, "after")].map(|(own, other, when)| {
-        let mut own = own.clone();
+    let [before, after] = masked(before, after).map(|mut own| {
         for field in
             ["managedFields", "resourceVersion", &format!("annotations/{}", LAST_APPLIED.replace('/', "~1"))]
         {
@@ -40,14 +38,24 @@ pub(crate) fn preview(before: &Value, after: &Value) -> String {
         if own["metadata"]["annotations"] == json!({}) {
             remove(&mut own, "/metadata/annotations");
         }
-        for (key, value) in
-            own.get_mut("data").and_then(Value::as_object_mut).filter(|_| is_secret).into_iter().flatten()
-        {
-            *value = if other["data"][key] == *value { "***".into() } else { format!("*** ({when})").into() };
-        }
         own
     });
     unified(None, [&before, &after])
+}
+
+/// Replaces the values of two versions of a Secret, so that they show only which differ. Other objects stay as they are.
+pub(crate) fn masked(before: &Value, after: &Value) -> [Value; 2] {
+    if ![before, after].iter().any(|it| it["apiVersion"] == "v1" && it["kind"] == "Secret") {
+        return [before.clone(), after.clone()];
+    }
+    [(before, after, "before"), (after, before, "after")].map(|(own, other, when)| {
+        let mut own = own.clone();
+        remove(&mut own, &format!("/metadata/annotations/{}", LAST_APPLIED.replace('/', "~1")));
+        for (key, value) in own.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
+            *value = if other["data"][key] == *value { "***".into() } else { format!("*** ({when})").into() };
+        }
+        own
+    })
 }
 
 /// Colors a unified diff if standard output is a terminal.

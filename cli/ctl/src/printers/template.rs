@@ -23,7 +23,9 @@ struct Path {
 impl Path {
     fn parse(text: &str) -> Result<Path> {
         let steps = text.strip_prefix(['$', '@']).unwrap_or(text);
-        let steps = JsonPath::parse_trusted(if steps == "." { "" } else { steps });
+        // An empty index stands for the first item.
+        let steps = steps.replace("[]", "[0]");
+        let steps = JsonPath::parse_trusted(if steps == "." { "" } else { &steps });
         Ok(Path {
             is_absolute: text.starts_with('$'),
             steps: steps.with_context(|| format!("invalid path {text}"))?,

@@ -3,19 +3,59 @@
 
 use serde_json::Value;
 
+/// The column after which kubectl breaks a line at the next space.
+const FOLD_COLUMN: usize = 80;
+
 /// Formats a value as a YAML document.
 pub fn to_string(value: &Value) -> String {
     let mut text = String::new();
-    write(value, 0, &mut text);
+    write(value, 0, usize::MAX, &mut text);
     text
 }
 
+/// Formats a value as a YAML document in which long strings are folded as kubectl folds them.
+pub(crate) fn folded(value: &Value) -> String {
+    let mut text = String::new();
+    write(value, 0, FOLD_COLUMN, &mut text);
+    text
+}
+
+/// Writes a scalar. Beyond `width`, a single space becomes a line break, which is read as a space again.
+fn write_folded(scalar: &str, indent: usize, width: usize, out: &mut String) {
+    let mut column = out.chars().rev().take_while(|it| *it != '\n').count();
+    let quote = usize::from(scalar.starts_with(['"', '\'']));
+    for (at, character) in scalar.char_indices() {
+        let is_inner_space = character == ' ' && at > quote && at + 1 + quote < scalar.len();
+        if is_inner_space
+            && column > width
+            && !scalar[..at].ends_with(' ')
+            && !scalar[at + 1..].starts_with(' ')
+        {
+            *out += &format!("\n{}", " ".repeat(indent));
+            column = indent;
+        } else {
+            out.push(character);
+            column += 1;
+        }
+    }
+    out.push('\n');
+}
+
+/// Returns what keys are sorted by: punctuation comes first, then numbers by size, then letters.
+fn key_order(key: &str) -> Vec<(bool, usize, &[u8])> {
+    let runs = key.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
+    runs.map(|run| (run[0].is_ascii_alphabetic(), if run[0].is_ascii_digit() { run.len() } else { 0 }, run))
+        .collect()
+}
+
 /// Writes a value whose first line has already been indented by `indent`.
-fn write(value: &Value, indent: usize, out: &mut String) {
+fn write(value: &Value, indent: usize, width: usize, out: &mut String) {
     let margin = |at: usize| " ".repeat(if at == 0 { 0 } else { indent });
     match value {
         Value::Object(fields) if !fields.is_empty() => {
-            for (at, (name, field)) in fields.iter().enumerate() {
+            let mut fields = Vec::from_iter(fields);
+            fields.sort_by_cached_key(|(name, _)| key_order(name));
+            for (at, (name, field)) in fields.into_iter().enumerate() {
                 *out += &format!("{}{}:", margin(at), scalar(name));
                 let (is_block, inner) = match field {
                     Value::Object(fields) => (!fields.is_empty(), indent + 2),
@@ -23,13 +63,13 @@ fn write(value: &Value, indent: usize, out: &mut String) {
                     _ => (false, indent + 2),
                 };
                 *out += &if is_block { format!("\n{}", " ".repeat(inner)) } else { " ".to_owned() };
-                write(field, inner, out);
+                write(field, inner, width, out);
             }
         }
         Value::Array(items) if !items.is_empty() => {
             for (at, item) in items.iter().enumerate() {
                 *out += &(margin(at) + "- ");
-                write(item, indent + 2, out);
+                write(item, indent + 2, width, out);
             }
         }
         Value::String(text) if indent > 0 && fits_literal_block(text) => {
@@ -38,7 +78,7 @@ fn write(value: &Value, indent: usize, out: &mut String) {
                 *out += &format!("{}{line}\n", margin(line.len()));
             }
         }
-        Value::String(text) => *out += &(scalar(text) + "\n"),
+        Value::String(text) => write_folded(&scalar(text), indent, width, out),
         _ => *out += &format!("{value}\n"),
     }
 }
@@ -71,7 +111,13 @@ fn scalar(text: &str) -> String {
         || text.contains(" #")
         || matches!(text, "-" | "?");
     let is_date = text.get(..10).is_some_and(|date| date.parse::<jiff::civil::Date>().is_ok());
-    let is_base_60 = text.contains(':') && text.chars().all(|it| it.is_ascii_digit() || it == ':');
+    let is_base_60 = text.contains(':')
+        && text.starts_with(|it: char| it.is_ascii_digit())
+        && text.chars().all(|it| it.is_ascii_digit() || it == ':')
+        && text
+            .split(':')
+            .skip(1)
+            .all(|digit| digit.len() <= 2 && digit.parse::<u8>().is_ok_and(|it| it < 60));
     let is_special = matches!(&*text.to_lowercase(), "<<" | ".inf" | "-.inf" | "+.inf" | ".nan");
     if has_syntax {
         format!("'{}'", text.replace('\'', "''"))
@@ -95,8 +141,8 @@ mod tests {
             ["", "yes", "1", "0x1", "a", " ", "\n", "\t", "'", "\"", ": ", " #", "-", "\u{85}", "\x1b", "<<"];
         for (first, second) in pieces.iter().flat_map(|first| pieces.map(|second| (first, second))) {
             for text in pieces.map(|third| format!("{first}{second}{third}")) {
-                let value = json!({"a": [text, [text], {&text: text}], "b": {}, "c": {"d": text}});
-                let yaml = to_string(&value);
+                let value = json!({"a": [text, [text], {&text: text}], "b": {}, "c": {"d": text}, "e": format!("{} {text} x", "x".repeat(80))});
+                let yaml = folded(&value);
                 assert_eq!(apimachinery::yaml::parse(yaml.as_bytes()), Ok(value), "{yaml}");
             }
         }

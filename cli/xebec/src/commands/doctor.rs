@@ -81,8 +81,7 @@ pub(crate) fn run(args: &Doctor) -> Result<ExitCode> {
 /// Returns what is installed on this host, or `None` if the flags select a cluster instead. `~/.kube/config` does not,
 /// because it may be that of an unrelated cluster.
 fn find_installation(args: &Doctor) -> Result<Option<Installation>> {
-    let selected = &args.cluster.kubeconfig;
-    if selected.kubeconfig.is_some() || selected.context.is_some() {
+    if args.cluster.kubeconfig.needs_client() {
         return Ok(None);
     }
     let dir = args.cluster.local_dir().unwrap_or_else(|| cluster_dirs::local_or_host(None));

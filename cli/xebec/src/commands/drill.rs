@@ -2,14 +2,17 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
-use ::drill::live::{CUT_MAX, Master};
+use ::drill::file::{BUILT_IN, FaultKind, Linter, built_in};
+use ::drill::live::{CUT_MAX, LIVE_DRILL, LIVE_FAULTS, Master};
 use ::drill::local_cluster::LocalCluster;
-use ::drill::nemesis::{Nemesis, separate};
-use ::drill::{Drill, Options, Printer, Verdict};
-use anyhow::{Result, ensure};
-use clap::{Args, Subcommand, ValueEnum};
+use ::drill::nemesis::Nemesis;
+use ::drill::report::html;
+use ::drill::{Drill, Options, Printer, Verdict, manual};
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
 use cluster::flags::duration::duration;
 use cluster::process::current_thread_runtime;
 use ctl::KubeconfigArgs;
@@ -19,40 +22,53 @@ use crate::flags::cluster::LocalDirArgs;
 use crate::output::fault_report::ReportArgs;
 use crate::output::{exit_code, table};
 
-/// Run fault-injection drills against real masters (requires root).
+/// Run fault-injection drills against real masters, workers and your application (requires root).
 ///
 /// A drill starts a cluster in network namespaces, runs a client workload while injecting faults, and checks the
 /// recorded history. Exit code 0: pass, 1: violation, 3: unknown.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum DrillCommand {
-    /// List the drills.
+    /// List the built-in drills.
     List,
+    /// Print the file of a built-in drill, to start your own from.
+    Show {
+        /// Name of the drill; see `xebec drill list`.
+        name: String,
+    },
     Run(Box<Run>),
     Cut(Cut),
     Heal(Heal),
+    /// The background process of `xebec drill cut`.
+    #[command(hide = true)]
+    Record(LocalDirArgs),
 }
 
 /// Run one drill on a temporary cluster.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Run {
-    /// Drill to run; see `xebec drill list`.
-    name: Drill,
-    /// Number of masters: 3 or 5.
-    #[arg(long, default_value_t = 3, conflicts_with = "live")]
-    masters: u8,
+    /// A built-in drill (see `xebec drill list`), or a drill file.
+    #[arg(value_name = "NAME|FILE")]
+    drill: String,
+    /// Only check the file and its manifests, which needs no root.
+    #[arg(long, conflicts_with = "live")]
+    dry_run: bool,
+    /// Number of masters: 3 or 5 [default: as in the file].
+    #[arg(long, conflicts_with = "live")]
+    masters: Option<u8>,
     /// Number of times to repeat the drill's faults on the same cluster.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
     /// Keep repeating the faults for at least this many seconds (not for fencing, conflict and the restores).
     #[arg(long, default_value_t = 0)]
     seconds: u32,
-    /// How the failover drill removes the lease holder [default: kill; with --live, transfer,cut].
+    /// Faults that the drill uses in turn as `$by`, such as cut,kill,freeze,transfer [default: as in the file; with
+    /// --live, transfer,cut].
     #[arg(long, value_delimiter = ',')]
-    by: Vec<By>,
+    by: Vec<FaultKind>,
     /// Seconds after a partition or pause within which all masters must serve and agree on the leader.
     #[arg(long, default_value_t = 5)]
     converge_seconds: u32,
-    /// Wait for Enter before each phase.
+    /// Print a kubeconfig and a dashboard address, and wait for Enter before each phase.
     #[arg(long)]
     step: bool,
     /// Use your own cluster, through an administrator's kubeconfig. Only `failover --by transfer,cut` is allowed.
@@ -70,77 +86,139 @@ pub(crate) struct Run {
     report: ReportArgs,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum By {
-    /// SIGKILL.
-    Kill,
-    /// SIGSTOP.
-    #[value(alias = "pause")]
-    Stop,
-    /// A network partition.
-    #[value(alias = "isolate")]
-    Cut,
-    /// A leadership transfer.
-    Transfer,
-}
-
-/// Partition nodes of an `xebec up` cluster from the others. Clients on this host still reach every master.
+/// Partition an `xebec up` cluster, and record what happens until `xebec drill heal`.
+///
+/// Clients on this host still reach every master. The recording writes ConfigMaps named xebec-* in the namespace
+/// default, and deletes them at its end.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Cut {
-    /// Masters and workers to cut off together, such as master-1 worker-1. Replaces an earlier cut.
+    /// Masters and workers to cut off together, such as master-1 worker-1.
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Heal automatically after this time, such as 30s.
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
-    limit: Option<Duration>,
+    /// Cut them off from these nodes only [default: all others].
+    #[arg(long, value_name = "NODE", num_args = 1.., value_delimiter = ',')]
+    from: Vec<String>,
+    /// Drop only the packets that NODES send.
+    #[arg(long)]
+    one_way: bool,
+    /// Keep the earlier cuts instead of replacing them.
+    #[arg(long)]
+    add: bool,
+    /// Heal all cuts automatically after this time.
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration, default_value = "1h")]
+    limit: Duration,
+    /// Run no clients and make no report, as on a cluster that is already degraded.
+    #[arg(long, conflicts_with = "add")]
+    no_record: bool,
     #[command(flatten)]
     dir: LocalDirArgs,
 }
 
-/// Remove the partition made by `xebec drill cut`.
+/// Remove the partitions made by `xebec drill cut`, check what was recorded, and write the report.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Heal {
+    /// File for the report [default: drill-report.html in the cluster directory].
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
     #[command(flatten)]
     dir: LocalDirArgs,
+}
+
+/// Checks a drill's manifests and commands as the client does.
+struct ClientLinter;
+
+impl Linter for ClientLinter {
+    fn manifests(&self, source: &str, text: &str) -> Vec<String> {
+        ctl::lint_manifests(source, text)
+    }
+
+    fn command(&self, args: &[String]) -> Option<String> {
+        let client = ctl::Command::augment_subcommands(clap::Command::new("xebec"));
+        let error = client
+            .no_binary_name(true)
+            .subcommand_required(true)
+            .try_get_matches_from(args)
+            .err()?
+            .to_string();
+        let summary: Vec<&str> = error.lines().take_while(|line| !line.is_empty()).map(str::trim).collect();
+        Some(format!("not a client command: {}", summary.join(" ").trim_start_matches("error: ")))
+    }
 }
 
 /// Runs `xebec drill`.
 pub(crate) fn run(command: &DrillCommand) -> Result<ExitCode> {
     let output = match command {
         DrillCommand::Run(run) => return Ok(exit_code::exit_code(drill(run))),
-        DrillCommand::List => {
-            let drills = Drill::ALL.map(|(_, name, summary)| [name, summary]);
-            let rows: Vec<Vec<String>> = [["NAME", "WHAT IT DOES"]]
-                .iter()
-                .chain(&drills)
-                .map(|row| row.map(str::to_owned).to_vec())
-                .collect();
-            table::lines(&rows).join("\n")
+        DrillCommand::Heal(args) => return Ok(exit_code::exit_code(heal(args))),
+        DrillCommand::List => list()?,
+        DrillCommand::Show { name } => {
+            let text =
+                built_in(name).with_context(|| format!("unknown drill {name}; see `xebec drill list`"))?;
+            text.trim_end().to_owned()
         }
-        DrillCommand::Cut(Cut { nodes, limit, dir }) => {
-            require_root()?;
-            let dir = dir.resolve()?;
-            let cluster = LocalCluster::open(&dir)?;
-            let side: Vec<usize> = nodes.iter().map(|name| cluster.index(name)).collect::<Result<_>>()?;
-            let links = separate(cluster.nodes.len(), &side);
-            ensure!(!links.is_empty(), "name only the nodes of one side, not all nodes");
-            cluster.partition(&links, *limit)?;
-            let until = limit.map(|limit| format!(" for {limit:?}")).unwrap_or_default();
-            format!(
-                "{} cut off{until}; undo it with `xebec drill heal --dir {}`",
-                nodes.join(" and "),
-                dir.display()
-            )
-        }
-        DrillCommand::Heal(Heal { dir }) => {
-            require_root()?;
-            let dir = dir.resolve()?;
-            LocalCluster::open(&dir)?.partition(&[], None)?;
-            format!("healed: no link is cut in the cluster in {}", dir.display())
+        DrillCommand::Cut(args) => cut(args)?,
+        DrillCommand::Record(dir) => {
+            let print: Printer = Arc::new(|line| ctl::terminal::notice(None, line));
+            manual::record(&open(dir)?, &print)?;
+            "recording ended".to_owned()
         }
     };
     ctl::terminal::line(output)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn list() -> Result<String> {
+    let mut rows = vec![vec!["NAME".to_owned(), "WHAT IT DOES".to_owned()]];
+    for (name, _) in BUILT_IN {
+        let drill = Drill::load(name, None, &ClientLinter)?;
+        rows.push(vec![drill.name().to_owned(), drill.description().to_owned()]);
+    }
+    Ok(table::lines(&rows).join("\n"))
+}
+
+fn open(dir: &LocalDirArgs) -> Result<LocalCluster> {
+    require_root()?;
+    LocalCluster::open(&dir.resolve()?)
+}
+
+fn cut(args: &Cut) -> Result<String> {
+    let cluster = open(&args.dir)?;
+    let cut = manual::Cut {
+        nodes: args.nodes.clone(),
+        from: args.from.clone(),
+        is_one_way: args.one_way,
+        is_added: args.add,
+        limit: args.limit,
+    };
+    let description = if args.no_record {
+        cut.apply_unrecorded(&cluster)?
+    } else {
+        let mut recorder = std::process::Command::new(std::env::current_exe()?);
+        recorder.args(["drill", "record", "--dir"]).arg(&cluster.dir);
+        cut.apply(&cluster, recorder)?
+    };
+    Ok(format!(
+        "{description} for {:?}; end it with `xebec drill heal --dir {}`",
+        args.limit,
+        cluster.dir.display()
+    ))
+}
+
+fn heal(args: &Heal) -> Result<Verdict> {
+    let cluster = open(&args.dir)?;
+    let run = manual::heal(&cluster)?;
+    ctl::terminal::line(format_args!("healed: no link is cut in the cluster in {}", cluster.dir.display()))?;
+    let Some(run) = run else {
+        ctl::terminal::line("no report, because no recording was completed")?;
+        return Ok(Verdict::Pass);
+    };
+    let verdict = run.verdict();
+    ctl::terminal::line(format_args!("{}\nverdict: {verdict}", run.lines().join("\n")))?;
+    let file = args.html.clone().unwrap_or_else(|| cluster.dir.join("drill-report.html"));
+    let failed = format!("failed to write {}; use `{} --html FILE`", file.display(), run.replay);
+    std::fs::write(&file, html("Drill: cut", &verdict, &[run])).context(failed)?;
+    ctl::terminal::line(format_args!("report: {}", file.display()))?;
+    Ok(verdict)
 }
 
 fn require_root() -> Result<()> {
@@ -156,34 +234,33 @@ fn drill(run: &Run) -> Result<Verdict> {
                 && run.kubeconfig.context.is_none(),
             "--kubeconfig, --dir and --context require --live"
         );
-        require_root()?;
     }
-    ensure!([3, 5].contains(&run.masters), "--masters must be 3 or 5");
-    ensure!(run.by.is_empty() || run.name == Drill::Failover, "--by applies only to the failover drill");
-    let is_restore = matches!(run.name, Drill::Restore | Drill::CarelessRestore);
-    let is_timed = !is_restore && !matches!(run.name, Drill::Fencing | Drill::Conflict);
-    ensure!(run.seconds == 0 || is_timed, "--seconds does not apply to this drill; use --runs or --seeds");
-    ensure!(run.runs == 1 || !is_restore, "--runs does not apply to this drill; use --seeds");
-    let default: &[By] = if run.live { &[By::Transfer, By::Cut] } else { &[By::Kill] };
-    let by = if run.by.is_empty() { default } else { run.by.as_slice() }.iter().map(|by| match by {
-        By::Kill => Nemesis::Kill,
-        By::Stop => Nemesis::Pause,
-        By::Cut => Nemesis::Isolate,
-        By::Transfer => Nemesis::Transfer,
-    });
+    ensure!(matches!(run.masters, None | Some(3 | 5)), "--masters must be 3 or 5");
+    let mut drill = Drill::load(&run.drill, run.masters, &ClientLinter)?;
+    if !run.by.is_empty() {
+        drill.set_by(run.by.clone(), &ClientLinter)?;
+    } else if run.live && run.drill == LIVE_DRILL {
+        drill.set_by(LIVE_FAULTS.to_vec(), &ClientLinter)?;
+    }
     let options = Options {
         binary: run.binary.clone().map_or_else(std::env::current_exe, Ok)?,
-        drill: run.name,
+        drill,
         seed: 0,
-        masters: run.masters,
         runs: run.runs,
         duration: Duration::from_secs(run.seconds.into()),
-        by: by.collect(),
         converge: Duration::from_secs(run.converge_seconds.into()),
         step: run.step,
         live: run.live.then(|| live_masters(run)).transpose()?,
     };
     let print = run.report.printer();
+    options.validate()?;
+    if run.dry_run {
+        print(&format!("{} is valid", run.drill));
+        return Ok(Verdict::Pass);
+    }
+    if !run.live {
+        require_root()?;
+    }
     confirm_live(&options, run.yes, &print)?;
     let (mut runs, mut verdict) = (Vec::new(), Verdict::Pass);
     for seed in run.report.seeds() {
@@ -192,7 +269,7 @@ fn drill(run: &Run) -> Result<Verdict> {
         verdict = verdict.and(|| result.verdict());
         runs.push(result);
     }
-    run.report.conclude(&format!("Drill: {}", run.name.name()), &runs, verdict)
+    run.report.conclude(&format!("Drill: {}", options.drill.name()), &runs, verdict)
 }
 
 /// Finds the masters of the user's own cluster.
@@ -205,9 +282,8 @@ fn live_masters(run: &Run) -> Result<Vec<Master>> {
 /// Shows the plan of a live drill and asks for consent.
 fn confirm_live(options: &Options, has_consent: bool, print: &Printer) -> Result<()> {
     let Some(masters) = &options.live else { return Ok(()) };
-    ensure!(options.is_safe(), "only `xebec drill run failover --by transfer,cut` is safe on a live cluster");
-    let faults = options.by.iter().map(|by| match by {
-        Nemesis::Transfer => "Transfer the leadership to another master.".to_owned(),
+    let faults = options.drill.by().iter().map(|by| match by {
+FaultKind::Store(Nemesis::Transfer) => "Transfer the leadership to another master.".to_owned(),
         _ => format!(
             "Cut off the lease holder from the other masters for a few seconds. Writes pause until the lease has \
              moved. Its kernel heals the cut after {} s even if this command dies.",

@@ -118,8 +118,7 @@ fn run_all(jepsen: &Jepsen) -> Result<Verdict> {
             let mut findings = run.findings.clone();
             if workload == Workload::Lock && workloads.len() > 1 {
                 // Only the loss of set elements is expected; every other rule still has to hold.
-                for finding in findings.iter_mut().filter(|finding| finding.rule == "no set element is lost")
-                {
+                for finding in findings.iter_mut().filter(|finding| finding.rule == checker::sets::RULE) {
                     finding.verdict = match &finding.verdict {
                         Verdict::Violation { what, .. } => {
                             print(&format!("as expected, a lock without fencing is unsafe: {what}"));

@@ -5,10 +5,12 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
+use cluster::clients::admin::HistoryStart;
 use cluster::process::current_thread_runtime;
 use cluster::status::{self, MasterReport, Report, UNREACHABLE, verdict};
 use ctl::terminal;
 use endpoints::status::Replica;
+use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde_json::json;
 
@@ -94,6 +96,9 @@ fn render(judged: &Judged, wide: bool) -> String {
         Some(lease) => format!("leader lease: {} in term {}", lease.holder, lease.term),
         None => "leader lease: no known holder".to_owned(),
     });
+    if let Some(start) = &report.history {
+        lines.push(history_line(start, Timestamp::now()));
+    }
     let backups = report.members.iter().filter_map(|member| member.backups.as_ref()?.newest.as_ref());
     if let Some(backup) = backups.max() {
         lines.push(format!("newest backup: {backup}"));
@@ -112,6 +117,13 @@ fn render(judged: &Judged, wide: bool) -> String {
     lines.extend(judged.warnings.iter().map(|warning| format!("warning: {warning}")));
     // A line feed would let a server's message forge a line of the report.
     lines.iter().map(|line| line.replace('\n', " ") + "\n").collect()
+}
+
+fn history_line(start: &HistoryStart, now: Timestamp) -> String {
+    let revision = &start.revision;
+    let Some(time) = start.time else { return format!("history: back to revision {revision}") };
+    let age = SignedDuration::from_secs(now.duration_since(time).as_secs().max(0));
+    format!("history: {age:#}, back to {time:.0} (revision {revision})")
 }
 
 fn cells(member: &MasterReport) -> [String; COLUMNS.len()] {

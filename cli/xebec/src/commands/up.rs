@@ -12,6 +12,7 @@ use clap::Args;
 use cluster::backup::recovery_key::{Recipient, RecoveryKey};
 use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
 use cluster::flags::components::ComponentArgs;
+use cluster::flags::history::HistoryArgs;
 use cluster::flags::networking::NetworkingArgs;
 use cluster::flags::node_monitor::NodeMonitorArgs;
 use component_base::host::Host;
@@ -67,6 +68,8 @@ pub(crate) struct Up {
     networking: NetworkingArgs,
     #[command(flatten)]
     components: ComponentArgs,
+    #[command(flatten)]
+    history: HistoryArgs,
     #[command(flatten)]
     limits: Box<LimitArgs>,
 }
@@ -171,7 +174,7 @@ fn supervise(up: &Up, cluster_dir: ClusterDir) -> Result<()> {
         node_monitor_grace_period: up.nodes.node_monitor_grace_period,
         networking: up.networking.clone(),
         components: up.components.clone(),
-        master_args: up.limits.to_args(),
+        master_args: [up.limits.to_args(), up.history.to_args()].concat(),
     };
     local::up(&config, &cluster_dir, &progress, &|| print_next_steps(&cluster_dir, &up.kubectl, &progress))
 }

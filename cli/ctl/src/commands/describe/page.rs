@@ -1,13 +1,14 @@
 //! The text of a description, and the parts that all kinds share.
 
 use jiff::Timestamp;
-use kinds::table::human_duration;
 use serde_json::Value;
 
-use crate::api::{fields, text};
+use crate::api::{fields, items, text};
 use crate::printers::diff::LAST_APPLIED;
+use crate::printers::event::{age, interval, last_seen};
 use crate::printers::go_text;
 use crate::printers::table::align_tabs;
+use crate::selection::controller;
 
 /// The width from which an annotation gets lines of its own, and to which those are cut.
 const ANNOTATION_WIDTH: usize = 140;
@@ -15,13 +16,18 @@ const ANNOTATION_WIDTH: usize = 140;
 const OMITTED: [&str; 5] = ["name", "namespace", "labels", "annotations", "managedFields"];
 
 /// Lines whose cells end in tabs.
-#[derive(Default)]
 pub(super) struct Page {
     aligned: String,
     pending: String,
+    /// The time from which ages are counted.
+    pub(super) now: Timestamp,
 }
 
 impl Page {
+    pub(super) fn new(now: Timestamp) -> Page {
+        Page { aligned: String::new(), pending: String::new(), now }
+    }
+
     pub(super) fn line(&mut self, level: usize, text: impl std::fmt::Display) {
         self.pending += &format!("{}{text}\n", "  ".repeat(level));
     }
@@ -49,6 +55,10 @@ impl Page {
 
     pub(super) fn labels_and_annotations(&mut self, metadata: &Value) {
         self.labels(0, "Labels", &metadata["labels"]);
+        self.annotations(0, metadata);
+    }
+
+    pub(super) fn annotations(&mut self, level: usize, metadata: &Value) {
         let annotation = |(key, value): (&String, &Value)| {
             let value = text(value).strip_suffix('\n').unwrap_or(text(value));
             if key.len() + value.len() + 2 <= ANNOTATION_WIDTH && !value.contains('\n') {
@@ -61,7 +71,7 @@ impl Page {
             format!("{key}:{}", value.split('\n').map(cut).collect::<String>())
         };
         self.list(
-            0,
+            level,
             "Annotations",
             fields(&metadata["annotations"]).filter(|(key, _)| *key != LAST_APPLIED).map(annotation),
         );
@@ -70,6 +80,72 @@ impl Page {
     pub(super) fn heading(&mut self, metadata: &Value) {
         self.field(0, "Name", text(&metadata["name"]));
         self.field(0, "Namespace", text(&metadata["namespace"]));
+    }
+
+    /// Adds the name, the namespace if there is one, the labels and the annotations.
+    pub(super) fn metadata(&mut self, object: &Value) {
+        self.optional(0, "Name", &object["metadata"]["name"]);
+        self.optional(0, "Namespace", &object["metadata"]["namespace"]);
+        self.labels_and_annotations(&object["metadata"]);
+    }
+
+    pub(super) fn field_or(&mut self, level: usize, label: &str, value: &Value, absent: &str) {
+        self.field(level, label, if value.is_null() { absent.to_owned() } else { go_text(value) });
+    }
+
+    pub(super) fn boolean(&mut self, level: usize, label: &str, value: &Value) {
+        self.field(
+            level,
+            label,
+            value.as_bool().map_or("<unset>", |is_set| if is_set { "True" } else { "False" }),
+        );
+    }
+
+    /// Adds a time unless it is absent.
+    pub(super) fn time(&mut self, level: usize, label: &str, value: &Value) {
+        if let Some(time) = time(value) {
+            self.field(level, label, time);
+        }
+    }
+
+    /// Adds the entries of a map under a label, unless it is absent.
+    pub(super) fn map(&mut self, level: usize, label: &str, map: &Value) {
+        if map.is_object() {
+            self.line(level, format_args!("{label}:"));
+            fields(map).for_each(|(key, value)| self.optional(level + 1, key, value));
+        }
+    }
+
+    /// Adds the underlined header of a table.
+    pub(super) fn columns(&mut self, level: usize, names: &[&str]) {
+        self.line(level, names.join("\t"));
+        self.line(level, joined(names.iter().map(|name| "-".repeat(name.len())), "\t"));
+    }
+
+    /// Adds a table of the object's conditions, if it has any. Each column is named after a field.
+    pub(super) fn conditions(&mut self, object: &Value, columns: &[&str], separator: &str) {
+        let conditions = items(&object["status"]["conditions"]);
+        if !conditions.is_empty() {
+            self.line(0, "Conditions:");
+            self.columns(1, columns);
+        }
+        for condition in conditions {
+            let values = columns.iter().map(|column| &condition[column[..1].to_lowercase() + &column[1..]]);
+            self.line(1, joined(values.map(|it| time(it).unwrap_or_else(|| text(it).to_owned())), separator));
+        }
+    }
+
+    pub(super) fn phase(&mut self, object: &Value) {
+        match text(&object["metadata"]["deletionTimestamp"]).parse() {
+            Ok(due) => self.field(0, "Status", format!("Terminating (lasts {})", age(Some(due), self.now))),
+            Err(_) => self.field(0, "Status", text(&object["status"]["phase"])),
+        }
+    }
+
+    pub(super) fn controller(&mut self, object: &Value) {
+        if let Some(owner) = controller(object) {
+            self.field(0, "Controlled By", format_args!("{}/{}", text(&owner["kind"]), text(&owner["name"])));
+        }
     }
 
     /// Adds all fields of an object as a tree.
@@ -100,30 +176,16 @@ impl Page {
         }
     }
 
-    pub(super) fn events(&mut self, events: &[Value], now: Timestamp) {
+    pub(super) fn events(&mut self, events: &[Value]) {
         if events.is_empty() {
             return self.field(0, "Events", "<none>");
         }
         self.aligned += &align_tabs(&std::mem::take(&mut self.pending));
         self.line(0, "Events:\n  Type\tReason\tAge\tFrom\tMessage\n  ----\t------\t----\t----\t-------");
-        let time = |event: &Value, pointers: &[&str]| {
-            pointers.iter().find_map(|pointer| event.pointer(pointer)?.as_str()?.parse::<Timestamp>().ok())
-        };
-        let last = |event: &Value| time(event, &["/series/lastObservedTime", "/lastTimestamp", "/eventTime"]);
-        let age = |time: Option<Timestamp>| {
-            time.map_or_else(
-                || "<unknown>".to_owned(),
-                |time| human_duration(now.duration_since(time).as_secs()),
-            )
-        };
         let mut events: Vec<&Value> = events.iter().collect();
-        events.sort_by_key(|event| last(event));
+        events.sort_by_key(|event| last_seen(event));
         for event in events {
-            let first = age(time(event, &["/eventTime", "/firstTimestamp"]));
-            let age = match event["series"]["count"].as_u64().or(event["count"].as_u64()) {
-                Some(count @ 2..) => format!("{} (x{count} over {first})", age(last(event))),
-                _ => first,
-            };
+            let age = interval(event, self.now);
             let source = event["source"]["component"].as_str().unwrap_or(text(&event["reportingComponent"]));
             let part = event["involvedObject"]["fieldPath"]
                 .as_str()
@@ -135,9 +197,32 @@ impl Page {
         }
     }
 
+    /// Returns the text with its tabs.
+    pub(super) fn unaligned(self) -> String {
+        self.aligned + &self.pending
+    }
+
     pub(super) fn finish(self) -> String {
         self.aligned + &align_tabs(&self.pending)
     }
+}
+
+pub(super) fn or_none(text: String) -> String {
+    if text.is_empty() { "<none>".to_owned() } else { text }
+}
+
+pub(super) fn joined(values: impl Iterator<Item = String>, separator: &str) -> String {
+    or_none(values.collect::<Vec<_>>().join(separator))
+}
+
+pub(super) fn commas(list: &Value) -> String {
+    joined(items(list).iter().map(go_text), ",")
+}
+
+/// Formats an RFC 3339 timestamp in the local time zone.
+pub(super) fn time(value: &Value) -> Option<String> {
+    let time: Timestamp = text(value).parse().ok()?;
+    Some(time.to_zoned(jiff::tz::TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string())
 }
 
 /// Turns a field name such as `apiVersion` into `API Version`. Keys such as `app.kubernetes.io/name` stay.
