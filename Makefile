@@ -35,7 +35,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -51,7 +51,7 @@ build:
 	cargo build --profile $(PROFILE) --locked -p xebec
 
 # The fully optimized binary, which packages contain and benchmarks measure unless PROFILE is on the command line.
-release package bench-etcd bench-outages bench-scale bench-upstream: PROFILE = release
+release package bench-etcd bench-cross-check bench-outages bench-scale bench-upstream: PROFILE = release
 release: build
 
 # Builds a .deb, an .rpm, a tarball, an OCI image and their checksums in target/package/, for each architecture.
@@ -119,11 +119,18 @@ api-diff: build
 	/usr/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
 	  --dir $(CARGO_TARGET_DIR)/api-diff $(if $(SEED),--seed $(SEED))
 
-# Benchmarks the store against etcd 3.7, or ETCD_BIN, in under ten minutes. BENCH_FLAGS=--full runs every workload.
+# Benchmarks the store against etcd 3.7, or ETCD_BIN. BENCH_FLAGS=--full runs every workload.
 bench-etcd: build
 	@command -v strace >/dev/null || .ci/packages test
 	@[ -n "$$ETCD_BIN" ] || tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream etcd
-	$(XEBEC) bench store --etcd "$${ETCD_BIN:-$(CARGO_TARGET_DIR)/upstream/bin/etcd}" --dir $(BENCH_DIR) $(BENCH_FLAGS)
+	$(XEBEC) bench store-suite --etcd "$${ETCD_BIN:-$(CARGO_TARGET_DIR)/upstream/bin/etcd}" --dir $(BENCH_DIR) $(BENCH_FLAGS)
+
+# Checks the client of `xebec bench store` against etcd's own `benchmark` tool, on both stores.
+bench-cross-check: build
+	@.ci/packages api-diff
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream benchmark $(if $(ETCD_BIN),,etcd)
+	tests/e2e/scripts/bench-cross-check $(XEBEC) "$${ETCD_BIN:-$(CARGO_TARGET_DIR)/upstream/bin/etcd}" \
+	  $(CARGO_TARGET_DIR)/upstream/bin/benchmark $(CARGO_TARGET_DIR)/bench-cross-check
 
 # Measures write outages on slow disks and links beside etcd 3.7, or ETCD_BIN. BENCH_FLAGS="--hold 1m" is a short run.
 bench-outages: build
@@ -135,12 +142,12 @@ bench-outages: build
 bench-scale: build
 	tests/e2e/scripts/bench-scale $(XEBEC) $(CARGO_TARGET_DIR)/bench-scale $(NODES) $(PODS) $(BENCHMARK_FLAGS)
 
-# Benchmarks one master against upstream, three times each. BENCHMARK is `api`, `scale`, or `stores` for upstream's
-# kube-apiserver on each store.
+# Benchmarks one master against upstream, three times each. BENCHMARK is `api`, `scale`, `footprint`, or `stores` for
+# upstream's kube-apiserver on each store.
 bench-upstream: build
 	@.ci/packages api-diff
 	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd \
-	  $(if $(filter scale,$(BENCHMARK)),kube-scheduler kube-controller-manager)
+	  $(if $(filter scale footprint,$(BENCHMARK)),kube-scheduler kube-controller-manager)
 	tests/e2e/scripts/bench-upstream $(XEBEC) $(CARGO_TARGET_DIR)/upstream/bin $(CARGO_TARGET_DIR)/bench-upstream 3 \
 	  $(BENCHMARK) $(BENCHMARK_FLAGS)
 

@@ -142,7 +142,7 @@ fn pids() -> impl Iterator<Item = String> {
 
 /// Returns the PIDs and names of processes that match one of `names`, have one of `dirs` on their command
 /// line, or are in one of `cgroups`.
-pub(crate) fn processes(names: &[&str], dirs: &[String], cgroups: &[String]) -> BTreeMap<String, String> {
+pub fn processes(names: &[&str], dirs: &[String], cgroups: &[String]) -> BTreeMap<String, String> {
     pids()
         .filter_map(|pid| {
             let read = |file: &str| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();

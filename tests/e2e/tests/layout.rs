@@ -44,13 +44,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("identity", &["resources", "auth", "cel", "kubeconfig"]),
     ("client", &["resources"]),
     ("network", &[]),
+    ("fencing", &[]),
     ("scheduler", &["client"]),
-    ("controllers", &["client", "cron"]),
+    ("controllers", &["client", "cron", "fencing"]),
     ("problem-detector", &["client", "network"]),
-    ("kubelet", &["client", "network", "problem-detector"]),
+    ("kubelet", &["client", "fencing", "network", "problem-detector"]),
     ("proxy", &["client", "network"]),
     // Checks and merges manifests with the schemas of the built-in kinds.
-    ("ctl", &["apimachinery", "kinds", "kubeconfig", "client"]),
+    ("ctl", &["resources", "apimachinery", "kinds", "kubeconfig", "client"]),
     // Links neither the API server nor an agent, so that it compiles in parallel with them.
     ("cluster", &["store", "apimachinery", "auth", "admission", "registry", "client", "network", "ctl"]),
     (
@@ -68,6 +69,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "client",
             "scheduler",
             "controllers",
+            "fencing",
             "network",
             "proxy",
         ],
@@ -76,7 +78,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("doctor", &["cluster", "client", "network", "problem-detector", "proxy"]),
     ("etcdmain", &["cluster", "store"]),
     ("local", &["cluster", "store", "registry", "kubelet", "network", "problem-detector", "proxy"]),
-    ("model", &["store-api", "store-env", "store-election"]),
+    ("model", &["store-api", "store-env", "store-election", "fencing"]),
     ("checker", &[]),
     ("sim", &["store-api", "store-probes", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
     (
@@ -96,8 +98,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("drill", &["kubeconfig", "client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
-    // Also measures replicas directly, without the gRPC layer.
-    ("bench", &["kubeconfig", "client", "store-api", "store-env", "store-raft"]),
+    // Watches a member's directory for a snapshot in progress.
+    ("bench", &["kubeconfig", "client", "store-raft"]),
 ];
 
 /// Leaf crates with shared mechanisms or types, which any other crate may use.

@@ -13,16 +13,29 @@ use crate::fixtures::{TIMEOUT, create_namespace, server, shared};
 
 mod dashboard;
 mod untrusted;
+pub(crate) mod verbs;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "cli::verbs_match_kubectl", run: verbs_match_kubectl },
+    Scenario { name: "cli::generators_and_changes", run: verbs::generators_and_changes },
+    Scenario { name: "cli::edit_beside_another_writer", run: verbs::edit_beside_another_writer },
+    Scenario { name: "cli::credential_plugin_runs_once", run: verbs::credential_plugin_runs_once },
+    Scenario { name: "cli::hand_over_to_kubectl", run: verbs::hand_over_to_kubectl },
+    Scenario { name: "cli::completion_and_typos", run: verbs::completion_and_typos },
     Scenario { name: "cli::workloads", run: workloads },
     Scenario { name: "cli::tenants_and_undo", run: tenants_and_undo },
+    Scenario { name: "cli::dashboard_for_tenants", run: dashboard::for_tenants },
     Scenario { name: "cli::dashboard_while_a_master_is_killed", run: dashboard::while_a_master_is_killed },
     Scenario { name: "cli::kubeconfig_as_kubectl", run: untrusted::kubeconfig_as_kubectl },
     Scenario { name: "cli::cloned_repository", run: untrusted::cloned_repository },
     Scenario { name: "cli::recorded_cluster", run: untrusted::recorded_cluster },
     Scenario { name: "cli::control_characters", run: untrusted::control_characters },
+];
+
+/// These need Chromium.
+pub(crate) const BROWSER_SCENARIOS: &[Scenario] = &[
+    Scenario { name: "cli::dashboard_page", run: dashboard::page::from_mistake_to_undo },
+    Scenario { name: "cli::dashboard_hostile_text", run: dashboard::page::hostile_text },
 ];
 
 /// The `xebec` binary with nothing but `KUBECONFIG`.
@@ -177,13 +190,6 @@ fn verbs_match_kubectl() -> Result<()> {
         "config get-contexts",
     ] {
         xebec.matches(&kubectl, line, "")?;
-    }
-
-    for line in
-        ["apply -f - --prune", "apply -k .", "apply -f https://absent.invalid", "rollout undo", "edit cm"]
-    {
-        let output = xebec.run(line, "")?;
-        ensure!(output.code == 1 && output.err.contains("kubectl"), "{line}: {output:?}");
     }
 
     let mut watch = Running(xebec.command("get cm -l set=a -w --output-watch-events")?.spawn()?);

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::split_brain", run: split_brain },
     Scenario { name: "drills::partition", run: partition },
+    Scenario { name: "drills::simulator_report", run: simulator_report },
     Scenario { name: "drills::jepsen", run: jepsen },
     Scenario { name: "drills::jepsen_catches_a_failed_restart", run: jepsen_catches_a_failed_restart },
     Scenario { name: "drills::failover", run: failover },
@@ -37,6 +38,17 @@ fn split_brain() -> Result<()> {
     let page = fs::read_to_string(&file)?;
     ensure!(page.contains("lease holder, term") && page.contains("no pod is created twice"), "{page}");
     ensure!(page.contains("the virtual IP follows the lease"), "{page}");
+    for shown in [
+        "lane worker",
+        "lane pod",
+        ">web-same-worker</b>",
+        "fault: pause the controllers of master-",
+        "fault: pause master-",
+        ": no quorum",
+        ": cut off",
+    ] {
+        ensure!(page.contains(shown), "the report lacks {shown:?}: {page}");
+    }
     ensure!(!page.contains("src=") && !page.contains("<link"), "the report loads another file");
     Ok(())
 }
@@ -56,7 +68,35 @@ fn jepsen() -> Result<()> {
         anyhow::Ok(())
     };
     check("append", "isolate", 0, "the minority acknowledges nothing")?;
-    check("lock", "none", 1, "of the set was lost")
+    check("lock", "none", 1, "of the set was lost")?;
+    let report = dir.path().join("report.html").display().to_string();
+    binary::xebec(&["check", "lin", &file, "--html", &report])?;
+    let page = fs::read_to_string(&report)?;
+    ensure!(page.contains("fails by design") && page.contains("two holders at once"), "{page}");
+    Ok(())
+}
+
+/// The simulator also records deposed leaders, which must not be drawn as holders of the lease.
+fn simulator_report() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("report.html").display().to_string();
+    let output = binary::xebec(&["sim", "--replay", "1", "--seconds", "5", "--html", &file])?;
+    ensure!(output.code == 0, "{output:?}");
+    let page = fs::read_to_string(&file)?;
+    let mut bars = Vec::new();
+    for style in page.split("<i class=\"lease\"").skip(1) {
+        let mut numbers = style.split([':', '%']).filter_map(|part| part.parse::<f64>().ok());
+        let (left, width) = numbers.next().zip(numbers.next()).context("a bar has no position")?;
+        bars.push(left..left + width);
+    }
+    bars.sort_by(|one, other| one.start.total_cmp(&other.start));
+    ensure!(bars.len() > 1 && bars.windows(2).all(|pair| pair[0].end <= pair[1].start), "{bars:?}");
+    let narrated = page.matches("<span>fault: ").count();
+    ensure!(
+        output.out.contains(&format!(" {narrated} faults")),
+        "{narrated} faults are narrated: {output:?}"
+    );
+    Ok(())
 }
 
 fn jepsen_catches_a_failed_restart() -> Result<()> {

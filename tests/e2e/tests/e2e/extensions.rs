@@ -4,6 +4,7 @@
 pub(crate) mod backend;
 mod http_proxy;
 mod identity;
+mod metrics_adapter;
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -37,6 +38,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         name: "extensions::every_master_proxies_an_api_service",
         run: every_master_proxies_an_api_service,
     },
+    Scenario { name: "extensions::metrics_adapter", run: metrics_adapter::scales_a_deployment },
     Scenario { name: "extensions::identity_providers", run: identity::providers_decide_and_are_reloaded },
     Scenario { name: "extensions::http_proxy", run: http_proxy::only_outside_addresses_are_proxied },
     Scenario { name: "extensions::client_protocols", run: client_protocols },

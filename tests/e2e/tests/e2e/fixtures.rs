@@ -25,11 +25,16 @@ pub(crate) fn shared_flags() -> [&'static str; 4] {
 
 /// Returns the shared cluster.
 pub(crate) fn shared() -> Result<Arc<Cluster>> {
+    shared_with(&shared_flags())
+}
+
+/// Returns the shared cluster of a group whose scenarios all pass the same `flags` of `xebec up`.
+pub(crate) fn shared_with(flags: &[&str]) -> Result<Arc<Cluster>> {
     let mut shared = SHARED.lock();
     match &*shared {
         Some(cluster) => Ok(cluster.clone()),
         None => {
-            let cluster = Arc::new(Cluster::up(&shared_flags())?);
+            let cluster = Arc::new(Cluster::up(flags)?);
             *shared = Some(cluster.clone());
             Ok(cluster)
         }

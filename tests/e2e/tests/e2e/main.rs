@@ -5,6 +5,7 @@ mod api;
 mod applications;
 mod backups;
 mod bad_input;
+mod benchmarks;
 mod cli;
 mod containers;
 mod controller_process;
@@ -13,11 +14,13 @@ mod csi;
 mod deployment;
 mod disaster;
 mod doctor;
+mod drill_files;
 mod drills;
 mod ecosystem;
 mod etcdctl;
 mod examples;
 mod extensions;
+mod fencing;
 mod fixtures;
 mod ha;
 mod heavy_workloads;
@@ -30,6 +33,7 @@ mod metrics;
 mod migration;
 mod multi_host;
 mod networking;
+mod nfs;
 mod node;
 mod pod_continuity;
 mod power_loss;
@@ -43,6 +47,7 @@ mod store_soak;
 mod stress;
 mod succession;
 mod tenants;
+mod undo;
 mod up_options;
 mod upgrade;
 mod workloads;
@@ -64,7 +69,9 @@ fn main() -> ExitCode {
         Group::new(applications::SCENARIOS),
         Group::new(networking::SCENARIOS),
         Group::new(doctor::SCENARIOS),
+        Group::new(drill_files::SCENARIOS),
         Group::new(host_network::SCENARIOS),
+        Group::new(fencing::SCENARIOS),
         Group::new(csi::SCENARIOS),
         Group::new(stress::SCENARIOS),
         Group::new(examples::SCENARIOS),
@@ -86,6 +93,8 @@ fn main() -> ExitCode {
         Group::new(ha::SCENARIOS),
         Group::new(etcdctl::SCENARIOS),
         Group::new(store_flags::SCENARIOS),
+        Group::new(benchmarks::SCENARIOS),
+        Group::new(undo::SCENARIOS),
         Group::new(history::SCENARIOS),
         Group::new(secrets_encryption::SCENARIOS),
         Group::new(controller_process::SCENARIOS),
@@ -100,9 +109,13 @@ fn main() -> ExitCode {
         Group::new(node::SERIAL_SCENARIOS).serial(),
         Group::new(tenants::SCENARIOS).serial(),
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(benchmarks::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(drill_files::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(fencing::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
+        Group::new(cli::verbs::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(doctor::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(host_network::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
@@ -112,6 +125,9 @@ fn main() -> ExitCode {
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(succession::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(upgrade::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(nfs::GUEST_SCENARIOS).only_if(std::env::var_os("DISPOSABLE_HOST").is_some()),
+        Group::new(fencing::GUEST_SCENARIOS).only_if(std::env::var_os("DISPOSABLE_HOST").is_some()),
+        Group::new(cli::BROWSER_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::GUEST_SCENARIOS).only_if(std::env::var_os("DISPOSABLE_HOST").is_some()),
     ];
     run_all(&groups, fixtures::stop_shared)

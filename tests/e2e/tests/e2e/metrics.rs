@@ -28,7 +28,9 @@ fn components_use_upstream_names() -> Result<()> {
     let cluster = shared()?;
     let image = cluster.registry()?;
     let kubectl = create_namespace(&cluster.kubectl()?, "metrics")?;
-    kubectl.apply(&pod("runs", &image, &["sleep", "3600"], &json!({})))?;
+    let container = json!({"name": "c", "image": image, "command": ["httpd", "-f"],
+        "readinessProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1}});
+    kubectl.apply(&pod("runs", &image, &[], &json!({"containers": [container]})))?;
     kubectl.apply(&pod("waits", &image, &["sleep", "3600"], &json!({"nodeSelector": {"no": "node"}})))?;
     kubectl.ok(&["create", "service", "clusterip", "web", "--tcp=80"])?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/runs", "--timeout=90s"])?;
@@ -85,8 +87,20 @@ fn components_use_upstream_names() -> Result<()> {
         let text = kubectl.ok(&["get", "--raw", &format!("{proxy}/metrics/cadvisor")])?;
         let of_pod =
             r#"container_memory_working_set_bytes{container="c",namespace="metrics",pod="runs",image=""#;
-        ensure_positive(&text, &[of_pod])
+        let received =
+            r#"container_network_receive_bytes_total{namespace="metrics",pod="runs",interface="eth0"}"#;
+        ensure_positive(
+            &text,
+            &[of_pod, received, r#"container_threads{container="c",namespace="metrics""#],
+        )?;
+        let text = kubectl.ok(&["get", "--raw", &format!("{proxy}/metrics/probes")])?;
+        ensure_positive(&text, &[r#"prober_probe_total{container="c",namespace="metrics",pod="runs""#])?;
+        ensure_positive(
+            &kubectl.ok(&["get", "--raw", &format!("{proxy}/metrics/slis")])?,
+            &["kubernetes_healthcheck{"],
+        )
     })?;
+    ensure!(kubectl.ok(&["get", "--raw", &format!("{proxy}/configz")])?.contains(r#""maxPods":110"#));
     kubectl.ok(&["delete", "namespace", "metrics", "--wait=false"]).map(drop)
 }
 

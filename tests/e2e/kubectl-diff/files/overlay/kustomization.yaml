@@ -1,0 +1,4 @@
+namePrefix: staging-
+configMapGenerator:
+- name: flags
+  literals: [a=b]
