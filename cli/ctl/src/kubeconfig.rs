@@ -95,6 +95,22 @@ impl KubeconfigArgs {
         self.kubeconfig.is_some() || self.context.is_some() || self.overrides != Overrides::default()
     }
 
+    /// Returns the flags that make a suggested command reach the same cluster. They hold no secret, and are not quoted.
+    pub(crate) fn flags(&self) -> Result<Vec<String>> {
+        let mut flags = Vec::new();
+        for (name, path) in [("kubeconfig", &self.kubeconfig), ("dir", &self.dir)] {
+            if let Some(path) = path {
+                flags.push(format!("--{name}={}", std::path::absolute(path)?.display()));
+            }
+        }
+        // The current context may be another by the time the command runs.
+        if let Some(context) = self.context.clone().or_else(|| self.load().ok()?.current_context) {
+            flags.push(format!("--context={context}"));
+        }
+        flags.extend(self.overrides.flags());
+        Ok(flags)
+    }
+
     /// Returns the directory of the selected cluster, or `None` if it must be reached through [`Self::client`], which
     /// also reports a failure to select one.
     pub fn local_dir(&self) -> Option<PathBuf> {

@@ -31,7 +31,7 @@ use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::PointInTime;
 use crate::printers::Report;
 use crate::session::Session;
-use crate::terminal;
+use crate::{shell, terminal};
 
 /// Return objects, a namespace, or everything that someone changed to an earlier state, after a preview.
 ///
@@ -138,7 +138,10 @@ impl Undo {
             .context("the undo was interrupted; run it again to resume")?;
         match subject {
             Subject::Set { caller, namespace } if has_written => {
-                Ok(Some(report::reverse_command(caller, namespace, since, history::revision(api).await?)))
+                let mut words =
+                    vec![report::reverse_command(caller, namespace, since, history::revision(api).await?)];
+                words.extend(self.connection.kubeconfig.flags()?.iter().map(|flag| shell::quote(flag)));
+                Ok(Some(words.join(" ")))
             }
             _ => Ok(None),
         }

@@ -62,6 +62,24 @@ pub(crate) struct Overrides {
 }
 
 impl Overrides {
+    /// Returns the flags that choose the server and the identity. `--token` is left out, because it is a secret.
+    pub(super) fn flags(&self) -> Vec<String> {
+        let named = [
+            ("cluster", &self.cluster),
+            ("user", &self.user),
+            ("server", &self.server),
+            ("certificate-authority", &self.certificate_authority),
+            ("client-certificate", &self.client_certificate),
+            ("client-key", &self.client_key),
+            ("insecure-skip-tls-verify", &self.insecure_skip_tls_verify.map(|skip| skip.to_string())),
+            ("tls-server-name", &self.tls_server_name),
+            ("as", &self.as_user),
+            ("as-uid", &self.as_uid),
+        ];
+        let given = named.iter().filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)));
+        given.chain(self.as_group.iter().map(|group| format!("--as-group={group}"))).collect()
+    }
+
     /// Returns a kubeconfig whose only context is `context` of `file`, with the flags applied.
     pub(super) fn apply(&self, file: Kubeconfig, context: Context) -> Result<Kubeconfig> {
         let wanted = self.cluster.as_ref().unwrap_or(&context.cluster);

@@ -229,10 +229,8 @@ fn require_root() -> Result<()> {
 fn drill(run: &Run) -> Result<Verdict> {
     if !run.live {
         ensure!(
-            run.kubeconfig.kubeconfig.is_none()
-                && run.kubeconfig.dir.is_none()
-                && run.kubeconfig.context.is_none(),
-            "--kubeconfig, --dir and --context require --live"
+            !run.kubeconfig.needs_client() && run.kubeconfig.dir.is_none(),
+            "flags that select a cluster, such as --kubeconfig and --dir, require --live"
         );
     }
     ensure!(matches!(run.masters, None | Some(3 | 5)), "--masters must be 3 or 5");
@@ -283,7 +281,7 @@ fn live_masters(run: &Run) -> Result<Vec<Master>> {
 fn confirm_live(options: &Options, has_consent: bool, print: &Printer) -> Result<()> {
     let Some(masters) = &options.live else { return Ok(()) };
     let faults = options.drill.by().iter().map(|by| match by {
-FaultKind::Store(Nemesis::Transfer) => "Transfer the leadership to another master.".to_owned(),
+        FaultKind::Store(Nemesis::Transfer) => "Transfer the leadership to another master.".to_owned(),
         _ => format!(
             "Cut off the lease holder from the other masters for a few seconds. Writes pause until the lease has \
              moved. Its kernel heals the cut after {} s even if this command dies.",

@@ -36,25 +36,7 @@ pub(super) struct UndoCommands {
 
 impl UndoCommands {
     pub(super) fn new(selected: &KubeconfigArgs) -> Result<UndoCommands> {
-        let mut flags = Vec::new();
-        for (name, path) in [("kubeconfig", &selected.kubeconfig), ("dir", &selected.dir)] {
-            if let Some(path) = path {
-                flags.push(format!("--{name}={}", std::path::absolute(path)?.display()));
-            }
-        }
-        // The current context may be another by the time the command runs.
-        let current = selected.load().ok().and_then(|file| file.current_context);
-        if let Some(context) = selected.context.clone().or(current) {
-            flags.push(format!("--context={context}"));
-        }
-        // Other flags may hold credentials and are not repeated, but the command must reach the same server.
-        let mut repeated = KubeconfigArgs::new(selected.kubeconfig.clone(), selected.context.clone());
-        repeated.dir.clone_from(&selected.dir);
-        let server = selected.client()?.server();
-        if !repeated.client().is_ok_and(|api| api.server() == server) {
-            flags.push(format!("--server={server}"));
-        }
-        Ok(UndoCommands { flags })
+        Ok(UndoCommands { flags: selected.flags()? })
     }
 
     /// Says how to undo the change from `before` to `after`, where `null` is an absent object. `to` is the revision
