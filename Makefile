@@ -35,7 +35,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff cel-diff bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -118,6 +118,13 @@ api-diff: build
 	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd
 	/usr/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
 	  --dir $(CARGO_TARGET_DIR)/api-diff $(if $(SEED),--seed $(SEED))
+
+# Compares CEL with kube-apiserver's, on cel-spec's conformance data and on expressions generated from SEED.
+cel-diff:
+	@.ci/packages build
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream cel-oracle
+	cd $(CARGO_TARGET_DIR)/upstream && bin/cel-oracle manifests/cel-spec $(or $(SEED),1) 15000 >cel-answers.json
+	cargo run --profile quick --locked --example differential <$(CARGO_TARGET_DIR)/upstream/cel-answers.json
 
 # Benchmarks the store against etcd 3.7, or ETCD_BIN. BENCH_FLAGS=--full runs every workload.
 bench-etcd: build

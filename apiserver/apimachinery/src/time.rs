@@ -1,6 +1,12 @@
 //! Parsing and formatting of `metav1.Time` and `metav1.MicroTime`.
 
-use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
+use jiff::{SignedDuration, Timestamp};
+
+/// `9999-12-31T23:59:59Z` in Unix seconds: the last time of RFC 3339, and the usual "never" (RFC 5280, 4.1.2.5).
+const END_OF_TIME: i64 = 253_402_300_799;
 
 /// Formats a `metav1.Time`: RFC 3339 in UTC with second precision, such as `2026-01-02T03:04:05Z`.
 pub fn format_time(unix_seconds: i64) -> String {
@@ -43,13 +49,30 @@ pub fn parse_error(text: &str) -> Option<String> {
     Some(format!("parsing time {quoted} as \"2006-01-02T15:04:05Z07:00\": cannot parse {quoted} as \"2006\""))
 }
 
+/// Parses an RFC 3339 time into UTC. Unlike a [`Timestamp`], the result reaches the end of the year 9999.
+pub fn parse_utc(text: &str) -> Option<DateTime> {
+    // The parser also accepts the abbreviated and annotated forms of ISO 8601 and RFC 9557.
+    if !matches!(text.as_bytes().get(10..17)?, [b'T', _, _, b':', _, _, b':']) || text.ends_with(']') {
+        return None;
+    }
+    let pieces = Pieces::parse(text).ok()?;
+    let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    pieces.date().to_datetime(pieces.time()?).checked_sub(offset).ok()
+}
+
+/// Returns the Unix seconds to store in a built-in kind, or `None` if they are out of range.
+///
+/// The last 26 hours of the year 9999 become [`Timestamp::MAX`]. The agents, like every user of k8s-openapi, could not
+/// decode an object with a later time.
+pub(crate) fn storable_seconds(unix_seconds: i64) -> Option<i64> {
+    let is_valid = (Timestamp::MIN.as_second()..=END_OF_TIME).contains(&unix_seconds);
+    is_valid.then(|| unix_seconds.min(Timestamp::MAX.as_second()))
+}
+
+/// Saturates as [`storable_seconds`] does.
 fn parse(text: &str) -> Option<Timestamp> {
-    // RFC 3339 requires the `T`, seconds and an offset; jiff's parser is more lenient.
-    let shaped = text.is_ascii()
-        && text.len() >= 20
-        && text.as_bytes()[10] == b'T'
-        && (text.ends_with('Z') || text[19..].contains(['+', '-']));
-    if !shaped { None } else { text.parse().ok() }
+    let time = Offset::UTC.to_timestamp(parse_utc(text)?);
+    time.or_else(|_| Timestamp::from_second(Timestamp::MAX.as_second())).ok()
 }
 
 #[cfg(test)]
@@ -65,6 +88,15 @@ mod tests {
             canonical_micro_time("2026-01-02T03:04:05.1234567Z").as_deref(),
             Some("2026-01-02T03:04:05.123456Z")
         );
+    }
+
+    #[test]
+    fn end_of_time_is_stored_as_the_last_time_that_agents_decode() {
+        let never = "9999-12-31T23:59:59Z";
+        assert_eq!(canonical_time(never).as_deref(), Some("9999-12-30T22:00:00Z"));
+        assert_eq!(canonical_micro_time(never).as_deref(), Some("9999-12-30T22:00:00.000000Z"));
+        assert_eq!(storable_seconds(END_OF_TIME), parse_time(never));
+        assert_eq!(storable_seconds(END_OF_TIME + 1), None);
     }
 
     #[test]

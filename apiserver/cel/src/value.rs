@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use ipnet::IpNet;
-use jiff::Timestamp;
+use jiff::civil::DateTime;
 use resources::Quantity;
 use serde_json::Value;
 
@@ -35,7 +35,8 @@ pub(crate) enum Val<'a> {
     Bytes(Arc<[u8]>),
     /// In nanoseconds.
     Duration(i64),
-    Timestamp(Timestamp),
+    /// In UTC.
+    Timestamp(DateTime),
     List(List<'a>),
     Map(Map<'a>),
     /// A list of at most one element.
@@ -132,6 +133,19 @@ fn depth_above<'v, 'a: 'v>(values: impl Iterator<Item = &'v Val<'a>>) -> Outcome
     } else {
         Ok(depth)
     }
+}
+
+/// Formats a number as Go's `%g` does.
+fn format_double(value: f64) -> String {
+    if value.is_infinite() {
+        return if value > 0.0 { "+Inf" } else { "-Inf" }.to_owned();
+    }
+    if let Some((mantissa, exponent)) = format!("{value:e}").split_once('e')
+        && let Ok(exponent @ (..-4 | 6..)) = exponent.parse::<i32>()
+    {
+        return format!("{mantissa}e{exponent:+03}");
+    }
+    value.to_string()
 }
 
 impl<'a> List<'a> {
@@ -349,12 +363,12 @@ impl<'a> Val<'a> {
             Self::Bool(value) => value.to_string(),
             Self::Int(value) => value.to_string(),
             Self::Uint(value) => value.to_string(),
-            Self::Double(value) => value.to_string(),
+            Self::Double(value) => format_double(*value),
             Self::String(text) => text.to_string(),
             Self::Bytes(bytes) => String::from_utf8(bytes.to_vec())
                 .map_err(|_| failure("invalid UTF-8 in bytes, cannot convert to string"))?,
             Self::Duration(nanos) => format!("{}s", *nanos as f64 / 1e9),
-            Self::Timestamp(time) => time.to_string(),
+            Self::Timestamp(time) => format!("{time}Z"),
             Self::Ip(address) => address.to_string(),
             Self::Cidr(network) => network.to_string(),
             _ => return Err(no_overload()),

@@ -51,6 +51,8 @@ fn operators_macros_and_libraries_evaluate() {
         'ab12'.matches('^[a-z]+\\d{2}$') && !'é'.matches('\\w') && 'a1b22'.findAll('[0-9]+') == ['1', '22']
         '{x}'.matches('^{[[:alpha:]]}$') && '['.matches('[[]') && 'a-b'.matches('^[\\w-.]+$') && 'a'.find('b') == ''
         'a'.indexOf('a', 30) == -1 && !optional.ofNonZeroValue(timestamp('0001-01-01T00:00:00Z')).hasValue()
+        string(timestamp('9999-12-31T23:59:59Z')) == '9999-12-31T23:59:59Z' && timestamp(253402300799).getFullYear('+01:00') == 10000
+        string(1e6) == '1e+06' && string(0.0001) == '0.0001' && '%s'.format([[0.5, b'a']]) == '[0.500000, b"a"]'
         [1, 2].isSorted() && [1, 2].sum() == 3 && [2, 1].min() == 1 && [1, 2, 1].lastIndexOf(1) == 2
         [2, 1, 2].distinct().sort() == [1, 2] && [[1], [2]].flatten() == [1, 2] && lists.range(3).sortBy(x, -x) == [2, 1, 0]
         sets.contains([1, 2], [2]) && sets.equivalent([1, 1], [1]) && !sets.intersects([1], [2])

@@ -4,7 +4,6 @@ use std::cell::Cell;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use super::error::ProtobufError;
@@ -289,7 +288,7 @@ impl<'a> Input<'_, 'a> {
             return Ok(None);
         }
         let (seconds, nanos) = (members.number(1) as i64, i64::from(members.number(2) as i32));
-        Timestamp::from_second(seconds).map_err(|_| ProtobufError::Time(seconds))?;
+        let seconds = time::storable_seconds(seconds).ok_or(ProtobufError::Time(seconds))?;
         Ok(Some((seconds, nanos)))
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
 
+use super::time;
 use crate::decl::ListType;
 use crate::meter::{Meter, Outcome, failure, no_overload};
 use crate::value::{Key, List, Val};
@@ -78,10 +79,10 @@ pub(super) fn arithmetic<'a>(
         ("_+_" | "_-_", Val::Timestamp(time), Val::Duration(nanos))
         | ("_+_", Val::Duration(nanos), Val::Timestamp(time)) => {
             let shift = SignedDuration::from_nanos(integer(operator, 0, *nanos)?);
-            Val::Timestamp(time.checked_add(shift).map_err(|_| failure("timestamp overflow"))?)
+            Val::Timestamp(time::add(*time, shift)?)
         }
         ("_-_", Val::Timestamp(a), Val::Timestamp(b)) => {
-            Val::Duration(narrow(Some(a.as_nanosecond() - b.as_nanosecond()))?)
+            Val::Duration(narrow(Some(a.duration_since(*b).as_nanos()))?)
         }
         _ => return Err(no_overload()),
     })

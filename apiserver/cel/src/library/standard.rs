@@ -1,15 +1,13 @@
 //! Sizes, type conversions and optional values.
 
 use super::operators::narrow;
+use super::time;
 use crate::meter::{Meter, Outcome, failure};
 use crate::value::Val;
 
-/// The start of the year 1, which is Go's zero time.
-const ZERO_TIME: i64 = -62_135_596_800;
-
 pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
     let unparsable = || failure(format!("type conversion error from 'string' to '{name}'"));
-    let truncate = |value: f64| value.is_finite().then_some(value as i128);
+    let truncate = |value: f64| (value > i64::MIN as f64).then_some(value as i128);
     Ok(Some(match (name, args) {
         ("size", [Val::String(text)]) => Val::Int(text.chars().count() as i64),
         ("size", [Val::Bytes(bytes)]) => Val::Int(bytes.len() as i64),
@@ -33,8 +31,9 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
         ("int", [Val::Double(value)]) => Val::Int(narrow(truncate(*value))?),
         ("int", [Val::String(text)]) => Val::Int(text.parse().map_err(|_| unparsable())?),
         ("int", [Val::Duration(nanos)]) => Val::Int(*nanos),
-        ("int", [Val::Timestamp(time)]) => Val::Int(time.as_second()),
+        ("int", [Val::Timestamp(time)]) => Val::Int(time::unix_seconds(*time)),
         ("uint", [Val::Int(value)]) => Val::Uint(narrow(Some((*value).into()))?),
+        ("uint", [Val::Double(..0.0)]) => return Err(failure("unsigned integer overflow")),
         ("uint", [Val::Double(value)]) => Val::Uint(narrow(truncate(*value))?),
         ("uint", [Val::String(text)]) => Val::Uint(text.parse().map_err(|_| unparsable())?),
         ("double", [Val::Int(value)]) => Val::Double(*value as f64),
@@ -59,7 +58,7 @@ fn is_zero(value: &Val<'_>) -> bool {
             true
         }
         Val::String(_) | Val::Bytes(_) => value.byte_len() == 0,
-        Val::Timestamp(time) => time.as_second() == ZERO_TIME,
+        Val::Timestamp(time) => *time == time::ZERO,
         Val::List(list) => list.len() == 0,
         Val::Map(map) => map.len() == 0,
         _ => false,

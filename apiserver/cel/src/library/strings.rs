@@ -32,8 +32,11 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
         }
         ("indexOf", [Val::String(part)]) => position(text, text.find(&**part)),
         ("lastIndexOf", [Val::String(part)]) => position(text, text.rfind(&**part)),
+        ("indexOf" | "lastIndexOf", [Val::String(part), Val::Int(from)]) if part.is_empty() => {
+            Val::Int(*from)
+        }
         ("indexOf" | "lastIndexOf", [Val::String(_), Val::Int(from @ 0..)])
-            if offset(text, *from).is_err() =>
+            if *from as usize >= text.chars().count() =>
         {
             Val::Int(-1)
         }
@@ -183,12 +186,17 @@ fn scientific(value: f64, precision: usize) -> String {
     format!("{mantissa}×10{sign}{digits}")
 }
 
-/// Formats a value for `%s`. Strings inside a list or a map are quoted.
+/// Formats a value for `%s`. Values inside a list or a map are written as literals.
 fn display(value: &Val<'_>, nested: bool, meter: &mut Meter) -> Outcome<String> {
     let text = match value {
         Val::Null => "null".to_owned(),
         Val::Type(name) => name.to_string(),
         Val::String(text) if nested => quote(text),
+        Val::Double(number) if nested && number.is_finite() => format!("{number:.6}"),
+        Val::Double(_) if nested => quote(&value.to_text()?),
+        Val::Bytes(_) if nested => format!("b{}", quote(&value.to_text()?)),
+        Val::Duration(_) if nested => format!("duration({})", quote(&value.to_text()?)),
+        Val::Timestamp(_) if nested => format!("timestamp({})", quote(&value.to_text()?)),
         Val::List(list) => {
             let items = list
                 .items(meter)?
@@ -203,6 +211,7 @@ fn display(value: &Val<'_>, nested: bool, meter: &mut Meter) -> Outcome<String> 
                 let value = map.get(&key, meter)?.unwrap_or(Val::Null);
                 entries.push(format!("{}:{}", display(&key, true, meter)?, display(&value, true, meter)?));
             }
+            entries.sort();
             format!("{{{}}}", entries.join(", "))
         }
         other => other.to_text()?,
