@@ -18,10 +18,21 @@ const KNOWN: &[(&str, &[&str])] = &[
     ("every whole quantity is an integer", &["cannot convert value to integer", "quantity('1.5Mi')"]),
     ("`%e` and `%f` write infinity and NaN differently", &["∞", "   NaN"]),
     ("the cost of `flatten` does not grow with its depth", &["cost limit exceeded"]),
+    ("names of time zones ignore case", &["\"run\" \"unknown time zone"]),
+    (
+        "a list with NaN has no minimum or maximum",
+        &[".min()\"\tupstream: null null", ".max()\"\tupstream: null null"],
+    ),
+    ("subtracting the smallest integer from a quantity does not wrap", &[".sub((-9223372036854775808))"]),
     ("a list may mix optional types", &["expected type 'optional_type"]),
     (
         "a wrong constant or format is found only if it is evaluated",
-        &["\"run\" \"type conversion error", "invalid qualifier", "arguments supplied to string.format"],
+        &[
+            "\"run\" \"type conversion error",
+            ".orValue((uint((-",
+            "invalid qualifier",
+            "arguments supplied to string.format",
+        ],
     ),
 ];
 

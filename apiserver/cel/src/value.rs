@@ -367,7 +367,7 @@ impl<'a> Val<'a> {
             Self::String(text) => text.to_string(),
             Self::Bytes(bytes) => String::from_utf8(bytes.to_vec())
                 .map_err(|_| failure("invalid UTF-8 in bytes, cannot convert to string"))?,
-            Self::Duration(nanos) => format!("{}s", *nanos as f64 / 1e9),
+            Self::Duration(nanos) => format!("{}s", time::seconds(*nanos)),
             Self::Timestamp(time) => format!("{time}Z"),
             Self::Ip(address) => address.to_string(),
             Self::Cidr(network) => network.to_string(),

@@ -50,6 +50,11 @@ pub(super) fn add(time: DateTime, duration: SignedDuration) -> Outcome<DateTime>
     time.checked_add(duration).ok().filter(|sum| *sum >= ZERO).ok_or_else(|| failure("timestamp overflow"))
 }
 
+/// Converts a duration to seconds, with the rounding of Go's `Duration.Seconds`.
+pub(crate) fn seconds(nanos: i64) -> f64 {
+    SignedDuration::from_nanos(nanos).as_secs_f64()
+}
+
 /// Returns the Unix time in seconds, rounded down.
 pub(super) fn unix_seconds(time: DateTime) -> i64 {
     time.duration_since(ZERO).as_secs() - UNIX_EPOCH.duration_since(ZERO).as_secs()
@@ -85,7 +90,7 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
         }
         ("getHours", [Val::Duration(nanos)]) => Some(Val::Int(nanos / HOUR)),
         ("getMinutes", [Val::Duration(nanos)]) => Some(Val::Int(nanos / (60 * SECOND))),
-        ("getSeconds", [Val::Duration(nanos)]) => Some(Val::Int(nanos / SECOND)),
+        ("getSeconds", [Val::Duration(nanos)]) => Some(Val::Int(seconds(*nanos) as i64)),
         ("getMilliseconds", [Val::Duration(nanos)]) => Some(Val::Int(nanos / 1_000_000)),
         (_, [Val::Timestamp(time)]) => component(name, *time, &TimeZone::UTC),
         (_, [Val::Timestamp(time), Val::String(place)]) => {
