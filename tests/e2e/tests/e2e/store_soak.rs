@@ -110,9 +110,15 @@ fn snapshot_catch_up() -> Result<()> {
         ensure!(load.acknowledged() > 0, "no put was acknowledged");
         Ok(())
     })?;
-    let last = revision(&stores, leaves)?;
     stores.kill(leaves)?;
     let mut seconds = Seconds::new(&load);
+    // The log is purged 64 entries at a time, and on a busy host each entry has a write of every client.
+    let entries = || status(&stores, stays)?["raftIndex"].as_u64().context("a Raft index");
+    let first_missed = entries()?;
+    while entries()? < first_missed + 128 {
+        seconds.next();
+    }
+    let last = revision(&stores, stays)?;
     while revision(&stores, stays)? < last + 3 * snapshot_count {
         seconds.next();
     }
