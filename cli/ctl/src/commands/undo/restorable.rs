@@ -184,6 +184,9 @@ pub(super) fn restored(old: &Value, live: &Value) -> Value {
             && old["metadata"]["labels"] == old["spec"]["template"]["metadata"]["labels"]
         {
             remove(&mut restored, "/metadata/labels");
+            for generated in ["job-name", "batch.kubernetes.io~1job-name"] {
+                remove(&mut restored, &format!("/spec/template/metadata/labels/{generated}"));
+            }
         }
     } else if is_new {
         for pointer in allocated(old) {
