@@ -10,3 +10,10 @@ pub(crate) struct Rejection {
     pub(crate) reason: String,
     pub(crate) message: String,
 }
+
+impl Rejection {
+    /// Returns the rejection of a pod for which the node failed to provide something.
+    pub(crate) fn unexpected(message: String) -> Rejection {
+        Rejection { reason: "UnexpectedAdmissionError".to_owned(), message }
+    }
+}

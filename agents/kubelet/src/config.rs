@@ -17,6 +17,9 @@ use crate::registries::Registries;
 /// The default hard eviction thresholds, as upstream on Linux.
 pub(crate) const DEFAULT_EVICTION_HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
 
+/// The directory of the sockets of device plugins, below the root directory.
+pub(crate) const DEVICE_PLUGINS_DIR: &str = "device-plugins";
+
 /// Configuration of one kubelet. The process must already be in the node's network namespace.
 #[derive(Clone, Debug)]
 pub struct KubeletConfig {

@@ -1,4 +1,4 @@
-//! The paths at which node agents expect the runtime's socket, network namespaces, CNI files and pod cgroups.
+//! The paths at which node agents expect sockets, network namespaces, CNI files and pod cgroups.
 //!
 //! A host has each of them once, so only one worker gets them; the others keep paths of their own. Hosts that are
 //! containers may share `/etc` or the cgroups without sharing `/run`, so each part is claimed separately.
@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::cgroups;
 use crate::cgroups::hierarchy::Hierarchy;
-use crate::config::{CgroupDriver, Containerd, KubeletConfig, PodNetwork};
+use crate::config::{CgroupDriver, Containerd, DEVICE_PLUGINS_DIR, KubeletConfig, PodNetwork};
+use crate::volumes::host_path::UPSTREAM_ROOT_DIR;
 
 /// The directory of the first of [`SOCKETS`]. Its lock makes a worker the host's only one.
 const RUNTIME_DIR: &str = "/run/xebec/containerd";
@@ -53,6 +54,9 @@ pub(crate) async fn claim(config: &mut KubeletConfig) -> Claims {
         claims.cgroups = claim_kubepods(config)
             .inspect_err(|error| tracing::warn!(%error, cgroup = config.cgroup_root, "not using kubepods"))
             .ok();
+        if let Err(error) = link_device_plugins(&config.root_dir) {
+            tracing::warn!(%error, path = ?device_plugins_link(), "only device plugins in pods can register");
+        }
         if let Containerd::Managed(managed) = &mut config.containerd {
             managed.has_host_layout = true;
         }
@@ -85,6 +89,10 @@ pub(crate) async fn release(config: &KubeletConfig) {
     // Errors are ignored from here on: directories that others use are not empty.
     if File::open(RUNTIME_DIR).is_ok_and(|dir| dir.try_lock().is_ok()) {
         let _ = fs::remove_dir(RUNTIME_DIR);
+    }
+    if has_device_plugins_link(&config.root_dir) {
+        let _ = fs::remove_file(device_plugins_link());
+        let _ = fs::remove_dir(UPSTREAM_ROOT_DIR);
     }
     if cni_owner() == Some(config.cni_data_dir()) {
         let _ = network::cni::remove(Path::new(CNI_CONF_DIR));
@@ -125,6 +133,30 @@ pub(crate) fn unpublish_sockets() {
             let _ = fs::remove_file(path);
         }
     }
+}
+
+/// Returns the directory in which device plugins that run outside pods look for the kubelet.
+fn device_plugins_link() -> PathBuf {
+    Path::new(UPSTREAM_ROOT_DIR).join(DEVICE_PLUGINS_DIR)
+}
+
+fn has_device_plugins_link(root_dir: &Path) -> bool {
+    let Ok(target) = fs::read_link(device_plugins_link()) else { return false };
+    root_dir.canonicalize().is_ok_and(|root| target == root.join(DEVICE_PLUGINS_DIR))
+}
+
+/// Points [`device_plugins_link`] at the worker's own directory. Fails if it is that of another kubelet.
+fn link_device_plugins(root_dir: &Path) -> io::Result<()> {
+    let link = device_plugins_link();
+    let own = root_dir.canonicalize()?.join(DEVICE_PLUGINS_DIR);
+    fs::create_dir_all(&own)?;
+    match link.canonicalize() {
+        Ok(target) if target == own => return Ok(()),
+        // Its worker's directory has been removed.
+        Err(_) if link.is_symlink() => fs::remove_file(&link)?,
+        _ => fs::create_dir_all(UPSTREAM_ROOT_DIR)?,
+    }
+    symlink(own, link)
 }
 
 /// Locks a directory, after creating it.

@@ -10,16 +10,18 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
+use crate::config::DEVICE_PLUGINS_DIR;
 use crate::context::NodeContext;
 use crate::eviction::thresholds::Threshold;
 use crate::images::archives::Archives;
 use crate::images::gc::ImageGc;
 use crate::node::machine::{MachineInfo, NodeResources};
+use crate::plugins::watcher::PluginWatcher;
 use crate::pod_workers::sync_loop;
 use crate::pod_workers::worker::WorkerContext;
 use crate::stats::Stats;
 use crate::volumes::csi::mounter::CsiVolumes;
-use crate::{cgroups, eviction, fence, node, runtime, shutdown, stats, volumes};
+use crate::{cgroups, devices, eviction, fence, node, runtime, shutdown, stats, volumes};
 
 const CHECK_MASTERS: &str = "check that this node reaches the masters, and run `xebec status`";
 const CHECK_HOST: &str = "check containerd and the file systems of the worker's directory and logs";
@@ -38,6 +40,7 @@ pub(crate) struct Parts {
     pub(crate) heartbeats: kube::Client,
     pub(crate) stats: Arc<Stats>,
     pub(crate) csi: Arc<CsiVolumes>,
+    pub(crate) plugins: Arc<PluginWatcher>,
     pub(crate) archives: Arc<Archives>,
     pub(crate) image_gc: Arc<ImageGc>,
     pub(crate) machine: MachineInfo,
@@ -57,8 +60,7 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     let api = |name| Job::new(name, Impact::Degraded, CHECK_MASTERS).tolerating(API_TOLERANCE);
     let host = |name| Job::new(name, Impact::Degraded, CHECK_HOST);
     spawn(api("node-status"), |it, task| {
-        node::status_updater::run(it.node, it.workers.eviction.clone(), it.machine, it.allocatable, task)
-            .boxed()
+        node::status_updater::run(it.workers, it.machine, it.allocatable, task).boxed()
     });
     spawn(api("node-lease"), |it, task| {
         node::lease::run(it.node, it.workers.fence.clone(), it.heartbeats, task).boxed()
@@ -77,7 +79,12 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     spawn(host("local-path"), |it, _| {
         volumes::local_path::run(it.node.clone(), it.node.nodes.clone()).boxed()
     });
-    spawn(api("csi"), |it, task| it.csi.run(it.node.nodes.clone(), task).boxed());
+    spawn(api("csi"), |it, task| it.csi.run(it.node.nodes.clone(), it.plugins, task).boxed());
+    spawn(host("plugin-watcher"), |it, _| it.plugins.run().boxed());
+    spawn(host("device-plugins"), |it, task| {
+        let dir = it.node.config.root_dir.join(DEVICE_PLUGINS_DIR);
+        devices::server::run(it.workers.devices.clone(), dir, task).boxed()
+    });
     spawn(host("log-rotation"), |it, _| runtime::log_rotation::run(it.node).boxed());
     spawn(host("shutdown"), |it, _| {
         shutdown::run(it.node, it.workers.eviction.clone(), it.workers.admitted.clone(), it.pods, it.stop)

@@ -12,7 +12,7 @@
 //! - Nothing recurses over a pod's files (`tree`) or expands its spec without a limit (`pod::budget`).
 //!
 //! # Out of scope
-//! Host ports and Services (see the proxy), and device plugins.
+//! Host ports and Services (see the proxy), and the CPU, memory and topology managers.
 //!
 //! # Modules
 //! Each layer depends only on the layers listed after it, and on itself.
@@ -20,19 +20,21 @@
 //! - Entry points: `jobs`, `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
 //!   (node status, lease and routes) and `shutdown`.
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
-//! - Node resources: `eviction`, `fence`, `images`, `volumes`, `stats`, `containerd`, `host_layout`, `cgroups` and
-//!   `admission`.
+//! - Node resources: `eviction`, `fence`, `images`, `volumes`, `stats`, `containerd`, `host_layout`, `cgroups`,
+//!   `devices` and `admission`.
 //! - Foundations: `resize`, `qos`, `context`, `log_links`, `pod`, `cri`, `cni_cache`, `mounts`, `tree`, `backoff`,
-//!   `registries`, `error` and [`config`].
+//!   `checkpoint`, `plugins`, `registries`, `error` and [`config`].
 
 mod admission;
 mod backoff;
 mod cgroups;
+mod checkpoint;
 mod cni_cache;
 pub mod config;
 mod containerd;
 mod context;
 mod cri;
+mod devices;
 mod error;
 mod eviction;
 mod fence;
@@ -47,6 +49,7 @@ mod mounts;
 mod node;
 mod plan;
 mod pleg;
+mod plugins;
 mod pod;
 mod pod_workers;
 mod policy_enforcer;
@@ -76,11 +79,13 @@ use tokio_util::task::TaskTracker;
 
 use crate::admission::fit::{AdmittedPods, FitAdmission};
 use crate::context::NodeContext;
+use crate::devices::manager::DeviceManager;
 use crate::error::io_error;
 use crate::eviction::EvictionManager;
 use crate::images::archives::Archives;
 use crate::images::gc::ImageGc;
 use crate::node::machine;
+use crate::plugins::watcher::PluginWatcher;
 use crate::pod::object_cache::ObjectCache;
 use crate::pod_workers::worker::WorkerContext;
 use crate::runtime::manager::RuntimeManager;
@@ -190,13 +195,17 @@ async fn serve(
         node.client.clone(),
         node.events.clone(),
     ));
+    let devices = Arc::new(DeviceManager::load(&node.config.root_dir, &machine.boot_id));
+    let plugins =
+        PluginWatcher::new(&node.config.root_dir, vec![csi.handler(node.nodes.clone()), devices.clone()]);
     let fence = fence::Fence::load(node.clone(), informers, pods.clone(), machine.boot_id.clone())
         .map_err(io_error("load the deadlines of fenced pods"))?;
     let workers = Arc::new(WorkerContext {
         fence,
         node: node.clone(),
-        runtime: RuntimeManager::new(node.clone(), csi.clone()),
-        admission: FitAdmission::new(node.clone(), registered, admitted.clone()),
+        runtime: RuntimeManager::new(node.clone(), csi.clone(), devices.clone()),
+        admission: FitAdmission::new(node.clone(), registered, admitted.clone(), devices.clone()),
+        devices,
         admitted: admitted.clone(),
         eviction: eviction.clone(),
     });
@@ -218,6 +227,7 @@ async fn serve(
         heartbeats,
         stats,
         csi,
+        plugins: Arc::new(plugins),
         archives,
         image_gc,
         machine,

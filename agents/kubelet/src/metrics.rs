@@ -48,3 +48,16 @@ pub(crate) static RUNTIME_DURATION: Metric<Histogram, 1> =
     Metric::new("kubelet_runtime_operations_duration_seconds", "Latency of CRI calls.", OPERATION, || {
         Histogram::new(exponential_buckets(0.005, 2.5, 14))
     });
+
+pub(crate) static DEVICE_PLUGIN_REGISTRATIONS: Metric<Counter, 1> = Metric::new(
+    "kubelet_device_plugin_registration",
+    "Registrations of device plugins.",
+    ["resource_name"],
+    Counter::default,
+);
+pub(crate) static DEVICE_ALLOCATION_DURATION: Metric<Histogram, 1> = Metric::new(
+    "kubelet_device_plugin_alloc_duration_seconds",
+    "Time for a plugin to allocate a container's devices.",
+    ["resource_name"],
+    default_histogram,
+);

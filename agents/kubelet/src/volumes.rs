@@ -7,7 +7,7 @@ pub(crate) mod csi;
 mod empty_dir;
 pub(crate) mod error;
 mod fs_group;
-mod host_path;
+pub(crate) mod host_path;
 pub(crate) mod image;
 pub(crate) mod local_path;
 pub(crate) mod manager;

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 
 use crate::admission::Rejection;
 use crate::context::NodeContext;
+use crate::devices::manager::DeviceManager;
 use crate::pod::identity::is_static;
 use crate::pod::spec::is_terminal;
 use crate::resize::{ResourceState, from_status};
@@ -115,11 +116,17 @@ pub(crate) struct FitAdmission {
     /// The Node as the kubelet registers it, used until the API's copy is available.
     registered: Node,
     admitted: Arc<AdmittedPods>,
+    devices: Arc<DeviceManager>,
 }
 
 impl FitAdmission {
-    pub(crate) fn new(node: Arc<NodeContext>, registered: Node, admitted: Arc<AdmittedPods>) -> FitAdmission {
-        FitAdmission { node, registered, admitted }
+    pub(crate) fn new(
+        node: Arc<NodeContext>,
+        registered: Node,
+        admitted: Arc<AdmittedPods>,
+        devices: Arc<DeviceManager>,
+    ) -> FitAdmission {
+        FitAdmission { node, registered, admitted, devices }
     }
 
     /// Admits a pod, or returns why it does not fit.
@@ -153,7 +160,10 @@ impl FitAdmission {
         let Some(mut node) = known.cloned() else { return self.registered.clone() };
         let own = self.registered.status.as_ref().and_then(|status| status.allocatable.clone());
         let status = node.status.get_or_insert_default();
-        status.allocatable.get_or_insert_default().extend(own.unwrap_or_default());
+        let allocatable = status.allocatable.get_or_insert_default();
+        allocatable.extend(own.unwrap_or_default());
+        // The device manager counts these. A device that fails must not keep its pod from being resized.
+        allocatable.retain(|name, _| !self.devices.manages(name));
         node
     }
 }

@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::context::{NodeContext, node_ref};
-use crate::eviction::EvictionManager;
 use crate::node::machine::{MachineInfo, NodeResources};
 use crate::node::runtime_health::RuntimeHealth;
 use crate::node::status;
+use crate::pod_workers::worker::WorkerContext;
 
 /// Interval at which an unchanged status is written.
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
@@ -28,12 +28,12 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_s
 
 /// Registers the Node and keeps its status up to date.
 pub(crate) async fn run(
-    node: Arc<NodeContext>,
-    eviction: Arc<EvictionManager>,
+    workers: Arc<WorkerContext>,
     machine: MachineInfo,
     allocatable: NodeResources,
     task: Task,
 ) {
+    let WorkerContext { node, eviction, devices, admitted, .. } = &*workers;
     let mut backoff = RETRY;
     let api: Api<Node> = Api::all(node.client.clone());
     let mut registered: Option<Node> = None;
@@ -43,7 +43,7 @@ pub(crate) async fn run(
     loop {
         let known = match registered.take() {
             Some(known) => known,
-            None => match register(&api, &node, &machine, allocatable).await {
+            None => match register(&api, node, &machine, allocatable).await {
                 Ok(known) => {
                     node.events.normal(node_ref(&node.config.node_name), "Starting", "Starting kubelet.");
                     known
@@ -73,6 +73,10 @@ pub(crate) async fn run(
             // After registration, the addresses are the cloud controller's.
             status.addresses = None;
         }
+        if admitted.is_complete() {
+            devices.forget_unused(&published, &admitted.list()).await;
+        }
+        devices.advertise(&mut status);
         status::add_extended_resources(&mut status, &published);
         let ready = status::is_ready(&status);
         let mut due = written.as_ref().is_none_or(|(last, at)| {
@@ -117,8 +121,12 @@ pub(crate) async fn run(
         task.succeed();
         backoff.reset();
         let pause = if ready { node.config.node_status_interval } else { UNREADY_INTERVAL };
-        // The timeout is the normal case; new pressure triggers an early update.
-        let _ = tokio::time::timeout(pause, eviction.pressure_changed.notified()).await;
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = eviction.pressure_changed.notified() => {}
+            // The delay keeps a plugin that reports without pause from flooding the masters.
+            () = devices.changed.notified() => tokio::time::sleep(UNREADY_INTERVAL).await,
+        }
     }
 }
 

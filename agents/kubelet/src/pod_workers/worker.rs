@@ -25,6 +25,7 @@ use crate::admission::fit::{AdmittedPods, DEFERRED, FitAdmission, has_started};
 use crate::admission::{Rejection, security};
 use crate::backoff::after;
 use crate::context::NodeContext;
+use crate::devices::manager::DeviceManager;
 use crate::eviction::EvictionManager;
 use crate::eviction::policy::Victim;
 use crate::fence::Fence;
@@ -92,6 +93,7 @@ pub(crate) struct WorkerContext {
     pub(crate) runtime: RuntimeManager,
     pub(crate) admission: FitAdmission,
     pub(crate) admitted: Arc<AdmittedPods>,
+    pub(crate) devices: Arc<DeviceManager>,
     pub(crate) eviction: Arc<EvictionManager>,
     pub(crate) fence: Arc<Fence>,
 }
@@ -199,6 +201,7 @@ impl Worker {
             let termination = self.termination(&desired, now);
             let plan = plan::plan(&desired.pod, termination.as_ref(), &observed, &self.sync_state, now);
             if termination.is_some() || plan.is_finished {
+                self.shared.devices.expect_release(uid(&desired.pod));
                 self.pulls.clear();
                 // A refresh must not publish a volume again after its teardown.
                 self.csi_refresh.shutdown().await;
@@ -266,6 +269,7 @@ impl Worker {
                 resync_at = earlier(resync_at, after(now, Duration::from_secs(1)));
             }
             if plan.is_finished && !self.released {
+                self.shared.devices.release(uid(&desired.pod)).await;
                 // Otherwise an evicted pod's data would keep occupying the disk.
                 self.released = self.shared.runtime.release_volumes(&desired.pod).await.is_ok();
             }
@@ -338,6 +342,14 @@ impl Worker {
         }
         if rejected.is_none() {
             rejected = security::rejection(pod, self.node.info.has_apparmor);
+        }
+        // Nothing replaces a rejected static pod, so its containers wait for their devices instead.
+        if rejected.is_none()
+            && !is_static(pod)
+            && let Err(error) = self.shared.devices.admit(pod).await
+        {
+            rejected =
+                Some(Rejection::unexpected(format!("Allocate failed due to {error}, which is unexpected")));
         }
         if rejected.is_none() {
             rejected = self.shared.admission.admit_pod(pod).await;
@@ -513,6 +525,7 @@ impl Worker {
         // Release the resources first, since the scheduler may reuse them as soon as it sees this status.
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             self.shared.admitted.remove(uid(&desired.pod));
+            self.shared.devices.expect_release(uid(&desired.pod));
         }
         Some((published, status))
     }
@@ -1031,6 +1044,7 @@ impl Worker {
     async fn finish(&mut self, desired: &DesiredPod) -> StepResult {
         self.probes.retain(|_, _| false);
         let identity = PodIdentity::of(&desired.pod);
+        self.shared.devices.release(&identity.uid).await;
         if let Err(error) = self.shared.runtime.clean_up(&desired.pod).await {
             tracing::warn!(%error, pod = %identity.log_name(), "failed to remove pod directories");
             self.node.events.warning(identity.reference(None), "FailedUnMount", error.to_string());

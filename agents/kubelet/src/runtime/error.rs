@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::cri::CriError;
+use crate::devices::error::DeviceError;
 use crate::pod::error::ResolveError;
 use crate::volumes::error::VolumeError;
 use crate::volumes::sub_path::SubPathError;
@@ -53,6 +54,8 @@ pub(crate) enum ConfigError {
     Files(#[from] io::Error),
     #[error(transparent)]
     SubPath(#[from] SubPathError),
+    #[error(transparent)]
+    Device(#[from] DeviceError),
     #[error(transparent)]
     Resolve(#[from] ResolveError),
     #[error(transparent)]

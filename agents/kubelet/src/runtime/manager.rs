@@ -17,6 +17,7 @@ use k8s_cri::v1 as cri;
 use tokio::time::Instant;
 
 use crate::context::NodeContext;
+use crate::devices::manager::DeviceManager;
 use crate::images::pull::ImagePuller;
 use crate::mounts::make_shared;
 use crate::pod::budget::Budget;
@@ -54,12 +55,17 @@ const SERVICES_WAIT: Duration = Duration::from_secs(10);
 pub(crate) struct RuntimeManager {
     node: Arc<NodeContext>,
     volumes: VolumeManager,
+    devices: Arc<DeviceManager>,
     puller: ImagePuller,
     pub(crate) limiter: StartLimiter,
 }
 
 impl RuntimeManager {
-    pub(crate) fn new(node: Arc<NodeContext>, csi: Arc<CsiVolumes>) -> RuntimeManager {
+    pub(crate) fn new(
+        node: Arc<NodeContext>,
+        csi: Arc<CsiVolumes>,
+        devices: Arc<DeviceManager>,
+    ) -> RuntimeManager {
         RuntimeManager {
             volumes: VolumeManager::new(
                 &node.config.root_dir,
@@ -67,6 +73,7 @@ impl RuntimeManager {
                 csi,
                 node.config.token_key.clone(),
             ),
+            devices,
             puller: ImagePuller::new(node.clone()),
             // Starting containers is mostly CPU-bound.
             limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
@@ -408,7 +415,9 @@ impl RuntimeManager {
                 budget.spend(entry.insert(env_file::read(&location.path, &wanted.path)?).len())?;
             }
         }
-        let environment = env::environment(pod, spec, &given)?;
+        let mut environment = env::environment(pod, spec, &given)?;
+        let device_options = self.devices.prepare(pod, &spec.name).await?;
+        device_options.extend_environment(&mut environment);
         let (mounts, sub_paths) = self.mounts(pod, spec, ips, attempt, &environment, &locations).await?;
         let devices = devices(spec, &locations)?;
         let inputs = ContainerInputs {
@@ -422,7 +431,9 @@ impl RuntimeManager {
             has_cgroup_v2: cgroups::is_v2(),
             config: &self.node.config,
         };
-        Ok((cri_config::container(pod, spec, inputs)?, sub_paths))
+        let mut config = cri_config::container(pod, spec, inputs)?;
+        device_options.apply(&mut config, &self.node.config.root_dir);
+        Ok((config, sub_paths))
     }
 
     /// Builds a container's mounts. The returned subPath bind mounts must be kept until the container has

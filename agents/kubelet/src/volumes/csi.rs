@@ -1,5 +1,4 @@
-//! Container Storage Interface (CSI) volumes. The upstream counterparts are `pkg/volume/csi` and
-//! `pkg/kubelet/pluginmanager`.
+//! Container Storage Interface (CSI) volumes. The upstream counterpart is `pkg/volume/csi`.
 //!
 //! A driver *registers* through a socket in `plugins_registry`. A volume is *attached* to the node by the control
 //! plane, *staged* once per node, and *published* once per pod.
@@ -16,5 +15,5 @@ pub(crate) mod error;
 mod expand;
 pub(crate) mod mounter;
 mod node_info;
-pub(crate) mod registration;
+mod registration;
 pub(crate) mod source;

@@ -21,7 +21,9 @@ use client::volume_claims::claim_name;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
+use crate::config::DEVICE_PLUGINS_DIR;
 use crate::mounts;
+use crate::plugins::watcher::REGISTRY_DIR;
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::error::ResolveError;
@@ -31,7 +33,6 @@ use crate::pod::spec::{all_containers, fs_group, service_account};
 use crate::volumes::atomic_writer::{self, FileContent, Files};
 use crate::volumes::claim::{self, Backing};
 use crate::volumes::csi::mounter::CsiVolumes;
-use crate::volumes::csi::registration::REGISTRY_DIR;
 use crate::volumes::csi::source::Source;
 use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
@@ -60,9 +61,9 @@ pub(crate) struct VolumeManager {
     resolved: Mutex<HashMap<(String, String), VolumeLocation>>,
 }
 
-/// Creates the directories for pods and CSI drivers, inaccessible to other users of the host.
+/// Creates the directories for pods and plugins, inaccessible to other users of the host.
 pub(crate) fn create_dirs(root_dir: &Path) -> io::Result<()> {
-    ["pods", "plugins", REGISTRY_DIR].iter().try_for_each(|name| {
+    ["pods", "plugins", REGISTRY_DIR, DEVICE_PLUGINS_DIR].iter().try_for_each(|name| {
         fs::create_dir_all(root_dir.join(name))?;
         fs::set_permissions(root_dir.join(name), Permissions::from_mode(0o750))
     })

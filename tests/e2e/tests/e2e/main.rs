@@ -12,6 +12,7 @@ mod controller_process;
 mod controllers;
 mod csi;
 mod deployment;
+mod devices;
 mod disaster;
 mod doctor;
 mod drill_files;
@@ -90,6 +91,7 @@ fn main() -> ExitCode {
         Group::new(runtimes::SCENARIOS),
         Group::new(pod_continuity::SCENARIOS),
         Group::new(node::SCENARIOS),
+        Group::new(devices::SCENARIOS),
         Group::new(ha::SCENARIOS),
         Group::new(etcdctl::SCENARIOS),
         Group::new(store_flags::SCENARIOS),
@@ -116,6 +118,7 @@ fn main() -> ExitCode {
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
         Group::new(cli::verbs::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(devices::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(doctor::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(host_network::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use client::kube;
 use tonic::Status;
 
-use super::api::describe;
+use crate::plugins::rpc::describe;
 use crate::volumes::token::TokenError;
 
 /// A failed operation on a CSI volume.

@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::api::describe;
 use super::source::Source;
+use crate::plugins::rpc::describe;
 
 /// Claim annotation: the resizer has completed the expansion without the nodes.
 const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expand-not-required";

@@ -1,8 +1,8 @@
 //! Stages, publishes and expands CSI volumes, and undoes that. The directory layout is upstream's.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,19 +25,21 @@ use tonic::Code;
 
 use super::api::{
     Capability, CapacityRange, NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
-    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, OPERATION_TIMEOUT, Strings, call,
+    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, Strings,
 };
 use super::error::CsiError;
-use super::registration::{Driver, Drivers, PluginWatcher};
+use super::registration::{Driver, DriverHandler, Drivers};
 use super::source::Source;
 use super::{expand, node_info};
+use crate::checkpoint;
 use crate::mounts::is_mounted;
+use crate::plugins::rpc::{OPERATION_TIMEOUT, call};
+use crate::plugins::watcher::{Handler, PluginWatcher};
 use crate::pod::identity::PodIdentity;
 use crate::pod::spec::service_account;
 use crate::volumes::fs_group;
 use crate::volumes::token::TokenManager;
 
-const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const POD_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 const RECORD_FILE: &str = "vol_data.json";
 const TARGET: &str = "mount";
@@ -73,11 +75,7 @@ impl Record {
 
     fn save(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        let temporary = dir.join(RECORD_FILE).with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_data()?;
-        fs::rename(temporary, dir.join(RECORD_FILE))
+        checkpoint::write(&dir.join(RECORD_FILE), &serde_json::to_vec(self)?)
     }
 }
 
@@ -111,7 +109,7 @@ pub(crate) struct CsiVolumes {
     node_name: String,
     client: Client,
     events: EventQueue,
-    drivers: Drivers,
+    drivers: Arc<Drivers>,
     /// By the volume's directory in its pod, relative to the root directory.
     mounts: Mutex<BTreeMap<PathBuf, Mount>>,
     /// By unique volume name.
@@ -160,21 +158,30 @@ impl CsiVolumes {
             node_name: node_name.to_owned(),
             client,
             events,
-            drivers: Drivers::default(),
+            drivers: Arc::default(),
             mounts,
             volumes: Mutex::default(),
             reporting: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Registers drivers, and keeps the Node and the CSINode up to date.
-    pub(crate) async fn run(self: Arc<Self>, nodes: Informer<Node>, task: Task) {
-        let mut watcher = PluginWatcher::new(&self.root_dir, &self.drivers);
+    /// Returns the plugin watcher's handler for CSI drivers.
+    pub(crate) fn handler(&self, nodes: Informer<Node>) -> Arc<dyn Handler> {
+        Arc::new(DriverHandler {
+            root_dir: self.root_dir.clone(),
+            node_name: self.node_name.clone(),
+            nodes,
+            drivers: self.drivers.clone(),
+        })
+    }
+
+    /// Keeps the Node and the CSINode up to date.
+    pub(crate) async fn run(self: Arc<Self>, nodes: Informer<Node>, watcher: Arc<PluginWatcher>, task: Task) {
         let mut published = None;
         loop {
-            let node = nodes.get(&ObjectKey::new("", &self.node_name));
-            watcher.scan(node.as_deref()).await;
-            if let Some(node) = node {
+            // Before the first scan, a restarted kubelet would withdraw drivers that still run.
+            watcher.scanned.notified().await;
+            if let Some(node) = nodes.get(&ObjectKey::new("", &self.node_name)) {
                 let wanted = (node.uid(), self.drivers.all());
                 let mut outcome = Ok(());
                 if published.as_ref() != Some(&wanted) {
@@ -188,7 +195,6 @@ impl CsiVolumes {
                 }
                 task.report(outcome);
             }
-            tokio::time::sleep(SCAN_INTERVAL).await;
         }
     }
 

@@ -1,24 +1,22 @@
-//! The plugin watcher: registers the CSI drivers whose sockets appear in `plugins_registry`.
+//! Registers the CSI drivers that the plugin watcher finds.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use client::k8s_openapi::api::core::v1::Node;
 use client::kube::ResourceExt;
+use client::{Informer, ObjectKey};
 use parking_lot::Mutex;
 use tonic::Status;
+use transport::BoxError;
 
-use super::api::{
-    Capability, NodeGetCapabilitiesResponse, NodeGetInfoResponse, PluginInfo, QUERY_TIMEOUT,
-    RegistrationStatus, Strings, call, describe,
-};
+use super::api::{Capability, NodeGetCapabilitiesResponse, NodeGetInfoResponse, Strings};
 use super::error::CsiError;
+use crate::plugins::rpc::{QUERY_TIMEOUT, call, describe};
+use crate::plugins::watcher::{Handler, PluginInfo};
 use crate::volumes::host_path::{UPSTREAM_ROOT_DIR, relocate};
-
-pub(crate) const REGISTRY_DIR: &str = "plugins_registry";
 
 /// A registered driver.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,13 +61,9 @@ impl Drivers {
     }
 }
 
-/// Why a plugin was not registered.
+/// Why a driver was not registered.
 #[derive(Debug, thiserror::Error)]
 enum RegistrationError {
-    #[error("{}", describe(.0))]
-    Registrar(#[from] Status),
-    #[error("no handler registered for plugin type {0:?}; only CSIPlugin is supported")]
-    PluginType(String),
     #[error("none of the versions {versions:?} of driver {driver} is CSI 1.x")]
     Version { driver: String, versions: Vec<String> },
     #[error("driver {driver}: {}", describe(.status))]
@@ -82,71 +76,47 @@ enum RegistrationError {
     Topology { key: String, value: String, label: String },
 }
 
-/// Tells a socket from its successor at the same path.
-type SocketId = (u64, i64, i64);
-
-/// Keeps [`Drivers`] equal to the sockets in the registry directory.
-pub(super) struct PluginWatcher<'a> {
-    root_dir: &'a Path,
-    drivers: &'a Drivers,
-    /// The message of each socket's last failed registration, or `None` if it is registered.
-    seen: BTreeMap<PathBuf, (SocketId, Option<String>)>,
+/// Keeps [`Drivers`] up to date for the plugin watcher.
+pub(super) struct DriverHandler {
+    pub(super) root_dir: PathBuf,
+    pub(super) node_name: String,
+    pub(super) nodes: Informer<Node>,
+    pub(super) drivers: Arc<Drivers>,
 }
 
-impl<'a> PluginWatcher<'a> {
-    pub(super) fn new(root_dir: &'a Path, drivers: &'a Drivers) -> PluginWatcher<'a> {
-        PluginWatcher { root_dir, drivers, seen: BTreeMap::new() }
+#[async_trait]
+impl Handler for DriverHandler {
+    fn plugin_type(&self) -> &'static str {
+        "CSIPlugin"
     }
 
-    /// Registers new and previously failed sockets, and forgets removed ones.
-    pub(super) async fn scan(&mut self, node: Option<&Node>) {
-        let sockets = sockets(&self.root_dir.join(REGISTRY_DIR));
-        self.seen.retain(|path, _| sockets.contains_key(path));
-        self.drivers.0.lock().retain(|path, _| sockets.contains_key(path));
-        for (path, id) in sockets {
-            if self.seen.get(&path) == Some(&(id, None)) {
-                continue;
-            }
-            let failure = self.register(&path, node).await.err().map(|error| error.to_string());
-            if let Some(error) = &failure
-                && self.seen.get(&path).is_none_or(|(_, before)| *before != failure)
-            {
-                tracing::warn!(socket = %path.display(), error, "failed to register plugin; retrying");
-            }
-            self.seen.insert(path, (id, failure));
-        }
+    async fn register(&self, socket: &Path, plugin: PluginInfo) -> Result<(), BoxError> {
+        let node = self.nodes.get(&ObjectKey::new("", &self.node_name));
+        let driver = self.probe(socket, plugin, node.as_deref()).await?;
+        tracing::info!(driver = driver.name, node_id = driver.node_id, "registered CSI driver");
+        self.drivers.0.lock().insert(socket.to_owned(), Arc::new(driver));
+        Ok(())
     }
 
-    async fn register(&self, socket: &Path, node: Option<&Node>) -> Result<(), RegistrationError> {
+    fn deregister(&self, socket: &Path) {
         self.drivers.0.lock().remove(socket);
-        let plugin = call(socket, "/pluginregistration.Registration/GetInfo", QUERY_TIMEOUT, ()).await?;
-        let outcome = self.probe(socket, plugin, node).await.map(|driver| {
-            tracing::info!(driver = driver.name, node_id = driver.node_id, "registered CSI driver");
-            self.drivers.0.lock().insert(socket.to_owned(), Arc::new(driver));
-        });
-        let error = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
-        let status = RegistrationStatus { plugin_registered: outcome.is_ok(), error };
-        let method = "/pluginregistration.Registration/NotifyRegistrationStatus";
-        let notified = call(socket, method, QUERY_TIMEOUT, status).await;
-        outcome.and(notified.map_err(RegistrationError::Registrar))
     }
+}
 
+impl DriverHandler {
     async fn probe(
         &self,
         socket: &Path,
         plugin: PluginInfo,
         node: Option<&Node>,
     ) -> Result<Driver, RegistrationError> {
-        let PluginInfo { r#type, name, endpoint, supported_versions } = plugin;
-        if r#type != "CSIPlugin" {
-            return Err(RegistrationError::PluginType(r#type));
-        }
+        let PluginInfo { name, endpoint, supported_versions, .. } = plugin;
         if !supported_versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
             return Err(RegistrationError::Version { driver: name, versions: supported_versions });
         }
         let endpoint = if endpoint.is_empty() { socket } else { Path::new(&endpoint) };
-        let socket = relocate(endpoint, self.root_dir);
-        let root_dir = if socket == endpoint { self.root_dir } else { UPSTREAM_ROOT_DIR.as_ref() };
+        let socket = relocate(endpoint, &self.root_dir);
+        let root_dir = if socket == endpoint { self.root_dir.as_path() } else { UPSTREAM_ROOT_DIR.as_ref() };
         let failed = |status| RegistrationError::Driver { driver: name.clone(), status };
         let NodeGetInfoResponse { node_id, max_volumes_per_node, accessible_topology } =
             call(&socket, "/csi.v1.Node/NodeGetInfo", QUERY_TIMEOUT, ()).await.map_err(failed)?;
@@ -172,16 +142,4 @@ impl<'a> PluginWatcher<'a> {
         let root_dir = root_dir.to_owned();
         Ok(Driver { name, socket, root_dir, node_id, max_volumes_per_node, topology, capabilities })
     }
-}
-
-/// Lists the sockets in `dir` and in its subdirectories, except hidden ones.
-fn sockets(dir: &Path) -> BTreeMap<PathBuf, SocketId> {
-    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let all = entries(dir.to_owned()).flat_map(|path| entries(path.clone()).chain([path]));
-    all.filter(|path| path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")))
-        .filter_map(|path| {
-            let found = path.metadata().ok().filter(|found| found.file_type().is_socket())?;
-            Some((path, (found.ino(), found.ctime(), found.ctime_nsec())))
-        })
-        .collect()
 }

@@ -1,0 +1,5 @@
+//! What CSI drivers and device plugins share: calls to their sockets, and their discovery. The upstream counterpart
+//! is `pkg/kubelet/pluginmanager`.
+
+pub(crate) mod rpc;
+pub(crate) mod watcher;
