@@ -95,6 +95,15 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
             .boxed()
     });
     spawn(host("stats"), |it, _| stats::run(it.stats, it.node, it.pods).boxed());
+    spawn(host("volume-stats"), |it, _| {
+        stats::track_volumes(
+            it.stats,
+            it.workers.runtime.volumes.clone(),
+            it.workers.admitted.clone(),
+            it.pods,
+        )
+        .boxed()
+    });
     spawn(host("cgroups"), |it, _| {
         let NodeResources { cpu_milli, memory_bytes, .. } = it.unreserved;
         cgroups::run(it.node, it.workers.admitted.clone(), cpu_milli, memory_bytes).boxed()

@@ -3,8 +3,9 @@
 //! `pkg/kubelet/stats`.
 
 pub(crate) mod machine;
+pub(crate) mod volumes;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +18,7 @@ use k8s_cri::v1 as cri;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::admission::fit::{AdmittedPods, has_started};
 use crate::cgroups;
 use crate::cgroups::hierarchy::Hierarchy;
 use crate::context::NodeContext;
@@ -24,6 +26,8 @@ use crate::cri::{Cri, CriError};
 use crate::pod::identity::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity, runtime_uid};
 use crate::pod::resources::{has_storage_limit, value};
 use crate::stats::machine::{DiskUsage, FileSystem, MachineUsage};
+use crate::stats::volumes::VolumeStats;
+use crate::volumes::manager::VolumeManager;
 
 /// Collection interval, which is also the window of CPU usage rates.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
@@ -121,11 +125,16 @@ impl ContainerUsage {
 pub(crate) struct Stats {
     latest: watch::Sender<Arc<Snapshot>>,
     is_walk_requested: AtomicBool,
+    pub(crate) volumes: VolumeStats,
 }
 
 impl Stats {
     pub(crate) fn new() -> Stats {
-        Stats { latest: watch::Sender::new(Arc::default()), is_walk_requested: AtomicBool::new(false) }
+        Stats {
+            latest: watch::Sender::new(Arc::default()),
+            is_walk_requested: AtomicBool::new(false),
+            volumes: VolumeStats::default(),
+        }
     }
 
     /// Makes the next snapshot measure the volumes without a limit too.
@@ -162,6 +171,23 @@ pub(crate) async fn run(stats: Arc<Stats>, node: Arc<NodeContext>, pods: Informe
         }
         tokio::time::sleep(pause).await;
         pause = INTERVAL;
+    }
+}
+
+/// Keeps the volumes of started pods measured.
+pub(crate) async fn track_volumes(
+    stats: Arc<Stats>,
+    manager: Arc<VolumeManager>,
+    admitted: Arc<AdmittedPods>,
+    pods: Informer<Pod>,
+) {
+    let mut snapshots = stats.watch();
+    while snapshots.changed().await.is_ok() {
+        // These need not be running: a pod whose volume is full often crashes.
+        let listed = pods.list();
+        let started: HashSet<&str> =
+            listed.iter().filter(|pod| has_started(pod)).map(|pod| runtime_uid(pod)).collect();
+        stats.volumes.track(&manager, &admitted.list(), |uid| started.contains(uid));
     }
 }
 

@@ -15,3 +15,4 @@ pub(crate) mod nested;
 mod nfs;
 pub(crate) mod sub_path;
 mod token;
+pub(crate) mod usage;

@@ -54,7 +54,7 @@ const SERVICES_WAIT: Duration = Duration::from_secs(10);
 /// Executes the steps of pod plans. One instance is shared by all pod workers.
 pub(crate) struct RuntimeManager {
     node: Arc<NodeContext>,
-    volumes: VolumeManager,
+    pub(crate) volumes: Arc<VolumeManager>,
     devices: Arc<DeviceManager>,
     puller: ImagePuller,
     pub(crate) limiter: StartLimiter,
@@ -67,12 +67,12 @@ impl RuntimeManager {
         devices: Arc<DeviceManager>,
     ) -> RuntimeManager {
         RuntimeManager {
-            volumes: VolumeManager::new(
+            volumes: Arc::new(VolumeManager::new(
                 &node.config.root_dir,
                 node.client.clone(),
                 csi,
                 node.config.token_key.clone(),
-            ),
+            )),
             devices,
             puller: ImagePuller::new(node.clone()),
             // Starting containers is mostly CPU-bound.

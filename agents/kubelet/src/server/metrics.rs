@@ -1,5 +1,7 @@
 //! The worker's metrics about itself and its probes. Those at `/metrics` include the proxy's.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 
 use crate::metrics::{DESIRED_PODS, NODE_NAME};
@@ -7,6 +9,7 @@ use crate::pod::identity::mirrored;
 use crate::prober::attempts;
 use crate::server::exposition::Exposition;
 use crate::server::state::Server;
+use crate::volumes::usage::Usage;
 
 /// Renders the current metrics in the Prometheus text format.
 pub(crate) fn render(server: &Server) -> String {
@@ -15,7 +18,29 @@ pub(crate) fn render(server: &Server) -> String {
     let statics = pods.iter().filter(|pod| mirrored(pod).is_some()).count();
     DESIRED_PODS.with(["true"]).set(statics as f64);
     DESIRED_PODS.with([""]).set((pods.len() - statics) as f64);
-    client::metrics::encode()
+    format!("{}{}", claims(server), client::metrics::encode())
+}
+
+/// Returns the usage of each claim, once even if several pods mount it.
+fn claims(server: &Server) -> Exposition {
+    let mut out = Exposition::default();
+    let samples = server.stats.volumes.samples();
+    let mut seen = BTreeSet::new();
+    let now = Timestamp::now();
+    for sample in &samples {
+        let Some(claim) = &sample.claim else { continue };
+        let labels = [("namespace", sample.pod.namespace.as_str()), ("persistentvolumeclaim", claim)];
+        if seen.insert(labels) {
+            let Usage { bytes, inodes } = sample.usage;
+            out.add("kubelet_volume_stats_capacity_bytes", &labels, bytes.total, now);
+            out.add("kubelet_volume_stats_used_bytes", &labels, bytes.used, now);
+            out.add("kubelet_volume_stats_available_bytes", &labels, bytes.available, now);
+            out.add("kubelet_volume_stats_inodes", &labels, inodes.total, now);
+            out.add("kubelet_volume_stats_inodes_used", &labels, inodes.used, now);
+            out.add("kubelet_volume_stats_inodes_free", &labels, inodes.available, now);
+        }
+    }
+    out
 }
 
 /// Renders `/metrics/probes`.

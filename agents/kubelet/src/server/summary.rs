@@ -6,12 +6,16 @@ use serde_json::{Value, json};
 
 use crate::server::state::Server;
 use crate::stats::machine::{FileSystem, boot_time};
+use crate::stats::volumes::Sample;
 use crate::stats::{ContainerUsage, PodUsage, Snapshot};
+use crate::volumes::usage::Usage;
 
 /// Builds the response in upstream's `stats/v1alpha1` format.
 pub(crate) fn summary(server: &Server) -> Value {
     let snapshot = server.stats.latest();
-    let pods: Vec<Value> = snapshot.pods.iter().map(|(uid, pod)| pod_summary(uid, pod, &snapshot)).collect();
+    let samples = server.stats.volumes.samples();
+    let pods: Vec<Value> =
+        snapshot.pods.iter().map(|(uid, pod)| pod_summary(uid, pod, &snapshot, &samples)).collect();
     json!({ "node": node_summary(&server.node.config.node_name, &snapshot), "pods": pods })
 }
 
@@ -80,7 +84,7 @@ fn share(fs: &FileSystem, used_bytes: u64, at: &Timestamp) -> Value {
     })
 }
 
-fn pod_summary(uid: &str, pod: &PodUsage, snapshot: &Snapshot) -> Value {
+fn pod_summary(uid: &str, pod: &PodUsage, snapshot: &Snapshot, samples: &[Sample]) -> Value {
     let sum = |of: fn(&ContainerUsage) -> u64| pod.containers.iter().map(of).sum::<u64>();
     let rates: Option<Vec<u64>> = pod.containers.iter().map(|container| container.nano_cores).collect();
     let at = pod.containers.iter().map(|container| container.at).max().unwrap_or(snapshot.at);
@@ -96,6 +100,7 @@ fn pod_summary(uid: &str, pod: &PodUsage, snapshot: &Snapshot) -> Value {
             volume["name"] = json!(name);
             volume
         })
+        .chain(samples.iter().filter(|sample| sample.pod.uid == uid).map(volume_summary))
         .collect();
     json!({
         "podRef": { "namespace": pod.namespace, "name": pod.name, "uid": uid },
@@ -113,6 +118,24 @@ fn pod_summary(uid: &str, pod: &PodUsage, snapshot: &Snapshot) -> Value {
         "volume": volumes,
         "ephemeral-storage": share(&snapshot.node_fs, pod.disk_bytes(), &snapshot.at),
     })
+}
+
+fn volume_summary(sample: &Sample) -> Value {
+    let Usage { bytes, inodes } = sample.usage;
+    let mut volume = json!({
+        "name": sample.volume,
+        "time": sample.at,
+        "availableBytes": bytes.available,
+        "capacityBytes": bytes.total,
+        "usedBytes": bytes.used,
+        "inodesFree": inodes.available,
+        "inodes": inodes.total,
+        "inodesUsed": inodes.used,
+    });
+    if let Some(claim) = &sample.claim {
+        volume["pvcRef"] = json!({ "namespace": sample.pod.namespace, "name": claim });
+    }
+    volume
 }
 
 fn container_summary(container: &ContainerUsage, snapshot: &Snapshot) -> Value {
@@ -162,7 +185,7 @@ pub(super) mod tests {
     #[test]
     fn pod_usage_is_the_sum_of_its_containers() {
         let snapshot = snapshot();
-        let pod = pod_summary("u", &snapshot.pods["u"], &snapshot);
+        let pod = pod_summary("u", &snapshot.pods["u"], &snapshot, &[]);
         assert_eq!(pod["cpu"]["usageNanoCores"], 11);
         assert_eq!(pod["memory"]["workingSetBytes"], 8192);
         assert_eq!(pod["containers"][1]["cpu"]["usageCoreNanoSeconds"], 1_500_000_000);

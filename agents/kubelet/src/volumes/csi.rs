@@ -8,7 +8,7 @@
 //!   so the attach/detach controller does not detach it meanwhile.
 //! - A pod's `vol_data.json` exists from before the first call to the driver until the last has succeeded, so a
 //!   restarted kubelet can undo every call.
-//! - Calls for one volume never overlap.
+//! - Calls that change one volume never overlap.
 
 mod api;
 pub(crate) mod error;

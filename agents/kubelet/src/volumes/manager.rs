@@ -50,6 +50,15 @@ pub(crate) struct VolumeLocation {
     pub(crate) is_device: bool,
 }
 
+/// What knows how full a volume is.
+pub(crate) enum Meter {
+    /// The file system that contains this path.
+    FileSystem(PathBuf),
+    /// The driver of the pod's CSI volume with this name.
+    Driver(Arc<CsiVolumes>, String),
+    Unavailable,
+}
+
 /// Sets up, refreshes and tears down volumes.
 pub(crate) struct VolumeManager {
     root_dir: PathBuf,
@@ -198,11 +207,7 @@ impl VolumeManager {
             // As upstream, fsGroup is not applied: the server decides who owns its files.
             Backing::Nfs(export) => {
                 read_only |= export.source.read_only == Some(true);
-                let dir = self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()).join(nfs::PLUGIN_DIR);
-                // An inline volume may have the name of a PersistentVolume that the pod uses too.
-                let is_taken = volumes(pod).any(|other| other.nfs.is_some() && other.name == name);
-                let point =
-                    if is_taken && volume.nfs.is_none() { format!("pv~{name}") } else { name.clone() };
+                let (dir, point) = self.nfs_mount_point(pod, volume, &name);
                 Box::pin(export.mount(&dir, &point)).await.map_err(|error| failed(error.into()))?;
                 (dir.join(point), false)
             }
@@ -215,6 +220,29 @@ impl VolumeManager {
         let location = VolumeLocation { path, read_only, is_device };
         self.resolved.lock().insert(key(pod, volume), location.clone());
         Ok(location)
+    }
+
+    /// Returns the directory and the name of the mount point of the NFS volume that [`Self::resolve`] calls `name`.
+    fn nfs_mount_point(&self, pod: &Pod, volume: &Volume, name: &str) -> (PathBuf, String) {
+        let dir = self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()).join(nfs::PLUGIN_DIR);
+        // An inline volume may have the name of a PersistentVolume that the pod uses too.
+        let is_taken = volumes(pod).any(|other| other.nfs.is_some() && other.name == name);
+        (dir, if is_taken && volume.nfs.is_none() { format!("pv~{name}") } else { name.to_owned() })
+    }
+
+    /// Returns how to measure an external volume that is set up. It does not touch the volume.
+    pub(crate) async fn meter(&self, pod: &Pod, volume: &Volume) -> Result<Meter, ClaimError> {
+        let (name, backing) = self.resolve(pod, volume).await?;
+        Ok(match backing {
+            Backing::HostPath(source, _) => Meter::FileSystem(source.path.into()),
+            Backing::Local(path) => Meter::FileSystem(path),
+            Backing::Nfs(_) => {
+                let (dir, point) = self.nfs_mount_point(pod, volume, &name);
+                Meter::FileSystem(dir.join(point))
+            }
+            Backing::Csi(source) => Meter::Driver(self.csi.clone(), source.name),
+            Backing::Device(_) => Meter::Unavailable,
+        })
     }
 
     /// Returns the name and the backing storage of an inline volume, or of the PersistentVolume bound to a claim.
@@ -458,12 +486,12 @@ fn key(pod: &Pod, volume: &Volume) -> (String, String) {
     (pod.metadata.uid.clone().unwrap_or_default(), volume.name.clone())
 }
 
-fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+pub(crate) fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
 }
 
 /// Returns whether a volume's storage is described by a claim, or provided by a CSI driver or an NFS server.
-fn is_external(volume: &Volume) -> bool {
+pub(crate) fn is_external(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some()
         || volume.ephemeral.is_some()
         || volume.csi.is_some()

@@ -6,6 +6,7 @@ use e2e::{Cluster, Kubectl, Scenario, eventually, host_state};
 use serde_json::{Value, json};
 
 use crate::fixtures::{TIMEOUT, create_namespace, get, manifests, object, wait_for_event, wait_for_value};
+use crate::volume_stats::wait_for_claim;
 
 pub(crate) const SCENARIOS: &[Scenario] =
     &[Scenario { name: "csi::volume_lifecycle", run: volume_lifecycle }];
@@ -135,6 +136,12 @@ fn volume_lifecycle() -> Result<()> {
     kubectl.ok(&["patch", "pv", "first", "-p", r#"{"spec": {"capacity": {"storage": "2Gi"}}}"#])?;
     wait_for_value(kubectl, &["pvc", "first"], ".status.capacity.storage", "2Gi")?;
     ensure!(fixture.request("reader", "expand")?["capacity_range"]["required_bytes"] == 2_u64 << 30);
+    wait_for_claim(
+        kubectl,
+        "first",
+        &[("capacity_bytes", 1000), ("used_bytes", 700), ("available_bytes", 200)],
+    )?;
+    wait_for_claim(kubectl, "first", &[("inodes", 10), ("inodes_used", 6), ("inodes_free", 4)])?;
     kubectl.ok(&["delete", "pod", "writer", "--timeout=120s"])?;
     ensure!(fixture.run("reader", "cat /data/file")? == "kept\n");
 

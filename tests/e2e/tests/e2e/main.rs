@@ -51,6 +51,7 @@ mod tenants;
 mod undo;
 mod up_options;
 mod upgrade;
+mod volume_stats;
 mod workloads;
 
 use std::process::ExitCode;
@@ -119,6 +120,7 @@ fn main() -> ExitCode {
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
         Group::new(cli::verbs::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(devices::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(volume_stats::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(doctor::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(heavy_workloads::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(host_network::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

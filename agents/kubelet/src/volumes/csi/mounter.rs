@@ -23,9 +23,11 @@ use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 use tonic::Code;
 
+use super::api::volume_usage::Unit;
 use super::api::{
-    Capability, CapacityRange, NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
-    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, Strings,
+    Capability, CapacityRange, NodeExpandVolumeRequest, NodeGetVolumeStatsRequest,
+    NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
+    NodeUnstageVolumeRequest, Strings,
 };
 use super::error::CsiError;
 use super::registration::{Driver, DriverHandler, Drivers};
@@ -39,6 +41,7 @@ use crate::pod::identity::PodIdentity;
 use crate::pod::spec::service_account;
 use crate::volumes::fs_group;
 use crate::volumes::token::TokenManager;
+use crate::volumes::usage::{Amounts, Usage};
 
 const POD_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 const RECORD_FILE: &str = "vol_data.json";
@@ -71,6 +74,11 @@ impl Record {
 
     fn is_staged_by(&self, driver: &Driver) -> bool {
         !self.is_ephemeral && driver.has(Capability::StageUnstageVolume)
+    }
+
+    /// Returns the `staging_target_path`, which is empty for a volume that is not staged.
+    fn staging_path(&self, driver: &Driver) -> String {
+        if self.is_staged_by(driver) { driver.path(&self.staging_dir()) } else { String::new() }
     }
 
     fn save(&self, dir: &Path) -> io::Result<()> {
@@ -127,14 +135,6 @@ struct Operation<'a> {
     declared: CSIDriverSpec,
     dir: PathBuf,
     record: Record,
-}
-
-impl Operation<'_> {
-    fn staging_path(&self) -> String {
-        let path =
-            self.record.is_staged_by(&self.driver).then(|| self.driver.path(&self.record.staging_dir()));
-        path.unwrap_or_default()
-    }
 }
 
 fn pod_dir(uid: &str) -> PathBuf {
@@ -303,6 +303,35 @@ impl CsiVolumes {
         Ok(())
     }
 
+    /// Asks the driver how full a pod's volume is. Returns `None` if it cannot tell, or the volume is not published.
+    /// This does not take the volume's lock, so that a call that hangs cannot delay a teardown.
+    pub(crate) async fn usage(&self, uid: &str, name: &str) -> Result<Option<Usage>, CsiError> {
+        let dir = pod_dir(uid).join(name);
+        let Some(Mount { record, .. }) = self.mounts.lock().get(&dir).cloned() else { return Ok(None) };
+        let driver = self.drivers.get(&record.driver_name)?;
+        if !driver.has(Capability::GetVolumeStats) {
+            return Ok(None);
+        }
+        let request = NodeGetVolumeStatsRequest {
+            volume_path: driver.path(&dir.join(TARGET)),
+            staging_target_path: record.staging_path(&driver),
+            volume_id: record.volume_handle,
+        };
+        let response: NodeGetVolumeStatsResponse =
+            call(&driver.socket, "/csi.v1.Node/NodeGetVolumeStats", OPERATION_TIMEOUT, request).await?;
+        let mut usage: Option<Usage> = None;
+        for entry in response.usage {
+            let [total, used, available] =
+                [entry.total, entry.used, entry.available].map(|amount| amount.max(0).unsigned_abs());
+            match entry.unit() {
+                Unit::Bytes => usage.get_or_insert_default().bytes = Amounts { total, used, available },
+                Unit::Inodes => usage.get_or_insert_default().inodes = Amounts { total, used, available },
+                Unit::Unknown => {}
+            }
+        }
+        Ok(usage)
+    }
+
     fn mounts_of(&self, uid: &str) -> Vec<(PathBuf, Mount)> {
         let (pod, mounts) = (pod_dir(uid), self.mounts.lock());
         let own = mounts.range(pod.clone()..).take_while(|(dir, _)| dir.starts_with(&pod));
@@ -384,7 +413,7 @@ impl CsiVolumes {
         let request = NodeStageVolumeRequest {
             volume_id: record.volume_handle.clone(),
             publish_context,
-            staging_target_path: operation.staging_path(),
+            staging_target_path: record.staging_path(driver),
             volume_capability: Some(source.capability(pod, driver)),
             secrets: self.secrets(source.csi.node_stage_secret_ref.as_ref()).await?,
             volume_context: source.csi.volume_attributes.clone().unwrap_or_default(),
@@ -403,7 +432,7 @@ impl CsiVolumes {
         let mut request = NodePublishVolumeRequest {
             volume_id: record.volume_handle.clone(),
             publish_context,
-            staging_target_path: operation.staging_path(),
+            staging_target_path: record.staging_path(driver),
             target_path: driver.path(&dir.join(TARGET)),
             volume_capability: Some(source.capability(pod, driver)),
             readonly: source.read_only,
@@ -444,7 +473,7 @@ impl CsiVolumes {
             volume_id: record.volume_handle.clone(),
             volume_path: driver.path(&dir.join(TARGET)),
             capacity_range: Some(CapacityRange { required_bytes: bytes }),
-            staging_target_path: operation.staging_path(),
+            staging_target_path: record.staging_path(driver),
             volume_capability: Some(source.capability(pod, driver)),
             secrets: self.secrets(source.csi.node_expand_secret_ref.as_ref()).await?,
         };
