@@ -2,6 +2,7 @@
 //! is `pkg/kubelet/lifecycle`. Rejection under node pressure is part of the eviction manager.
 
 pub(crate) mod fit;
+mod preemption;
 pub(crate) mod security;
 
 /// The reason and message with which a pod or a resize is rejected.

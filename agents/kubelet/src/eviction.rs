@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::context::{NodeContext, node_ref};
-use crate::eviction::policy::{ThresholdTimers, Victim};
+use crate::eviction::policy::{Cause, ThresholdTimers, Victim};
 use crate::eviction::thresholds::{Pressure, Signal, Threshold};
 use crate::images::gc::ImageGc;
 use crate::pod::identity::{is_static, mirrored, runtime_uid};
@@ -30,7 +30,7 @@ use crate::stats::Stats;
 /// Time for which a pressure condition persists after its threshold was last met, as upstream.
 const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 /// Time to wait for a victim beyond its grace period before choosing the next one, as upstream.
-const VICTIM_WAIT: Duration = Duration::from_secs(30);
+pub(crate) const VICTIM_WAIT: Duration = Duration::from_secs(30);
 /// The longest wait for measurements from after the start of disk pressure. containerd takes them every ten seconds.
 const MEASUREMENT_WAIT: Duration = Duration::from_secs(25);
 
@@ -127,7 +127,8 @@ impl EvictionManager {
         is_new
     }
 
-    fn add(&self, victim: Victim) {
+    /// Makes the victim's worker terminate it.
+    pub(crate) fn add(&self, victim: Victim) {
         self.victims.lock().insert(victim.uid.clone(), victim);
         self.changed.notify_one();
     }
@@ -206,7 +207,11 @@ pub(crate) async fn run(
         }
         match policy::choose(threshold, *available, &listed, &snapshot, &evicted) {
             Some(victim) => {
-                let grace = if victim.is_soft { node.config.eviction_pod_grace_max } else { Duration::ZERO };
+                let grace = if victim.cause == Cause::Soft {
+                    node.config.eviction_pod_grace_max
+                } else {
+                    Duration::ZERO
+                };
                 last_victim = Some((victim.uid.clone(), Instant::now() + grace + VICTIM_WAIT));
                 crate::metrics::EVICTIONS.with([threshold.signal.name()]).inc();
                 manager.add(victim);

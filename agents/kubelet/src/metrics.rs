@@ -19,6 +19,13 @@ pub(crate) static EVICTIONS: Metric<Gauge, 1> = Metric::new(
     ["eviction_signal"],
     Gauge::default,
 );
+/// Declared as a gauge for the same reason.
+pub(crate) static PREEMPTIONS: Metric<Gauge, 1> = Metric::new(
+    "kubelet_preemptions",
+    "Pods terminated to admit a critical pod.",
+    ["preemption_signal"],
+    Gauge::default,
+);
 
 pub(crate) static POD_START_DURATION: Metric<Histogram, 0> = Metric::new(
     "kubelet_pod_start_duration_seconds",

@@ -15,9 +15,11 @@ use client::node_fit::{self, Shortage};
 use client::pod_resources::{self, Resources};
 use parking_lot::Mutex;
 
-use crate::admission::Rejection;
+use crate::admission::{Rejection, preemption};
 use crate::context::NodeContext;
 use crate::devices::manager::DeviceManager;
+use crate::eviction::policy::is_critical;
+use crate::metrics;
 use crate::pod::identity::is_static;
 use crate::pod::spec::is_terminal;
 use crate::resize::{ResourceState, from_status};
@@ -90,6 +92,24 @@ impl AdmittedPods {
         rejection
     }
 
+    /// Admits a critical pod for which only resources are lacking, in place of the pods that it returns.
+    fn preempt(&self, pod: &Arc<Pod>, node: &Node) -> Result<Vec<Arc<Pod>>, Rejection> {
+        let mut pods = self.pods.lock();
+        let others: Vec<&Pod> =
+            pods.values().map(Arc::as_ref).filter(|other| uid(other) != uid(pod)).collect();
+        if let Some(rejection) = predicate_rejection(pod, &others, node) {
+            return Err(rejection);
+        }
+        let shortages = shortages(pod, &others, node);
+        let victims: Vec<String> =
+            preemption::victims(pod, &others, &shortages)?.into_iter().map(uid).collect();
+        if let Some(first) = shortages.first() {
+            metrics::PREEMPTIONS.with([&first.resource]).inc_by(victims.len() as f64);
+        }
+        pods.insert(uid(pod), pod.clone());
+        Ok(victims.iter().filter_map(|uid| pods.remove(uid)).collect())
+    }
+
     /// Allocates an admitted pod's desired resources if they fit.
     fn resize(&self, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
         infeasible(pod, node)
@@ -129,8 +149,9 @@ impl FitAdmission {
         FitAdmission { node, registered, admitted, devices }
     }
 
-    /// Admits a pod, or returns why it does not fit.
-    pub(crate) async fn admit_pod(&self, pod: &Arc<Pod>) -> Option<Rejection> {
+    /// Admits a pod, or returns why it does not fit. The caller must first terminate the returned pods, which a
+    /// critical pod has preempted.
+    pub(crate) async fn admit_pod(&self, pod: &Arc<Pod>) -> Result<Vec<Arc<Pod>>, Rejection> {
         // Static pods must start without an API server.
         if !is_static(pod) {
             // On timeout, fall back to the registered Node.
@@ -138,15 +159,23 @@ impl FitAdmission {
         }
         let name = &self.node.config.node_name;
         let cached = self.node.nodes.get(&ObjectKey::new("", name));
-        let rejection = self.admitted.admit(pod, &self.with_allocatable(cached.as_deref()));
+        let mut node = self.with_allocatable(cached.as_deref());
+        let mut rejection = self.admitted.admit(pod, &node);
         if rejection.as_ref().is_some_and(depends_on_cached_node) {
             // The cache may not yet have the label or extended resource that the pod was scheduled for.
             let api: Api<Node> = Api::all(self.node.client.clone());
             if let Ok(fresh) = api.get(name).await {
-                return self.admitted.admit(pod, &self.with_allocatable(Some(&fresh)));
+                node = self.with_allocatable(Some(&fresh));
+                rejection = self.admitted.admit(pod, &node);
             }
         }
-        rejection
+        match rejection {
+            None => Ok(Vec::new()),
+            Some(rejection) if rejection.reason.starts_with("OutOf") && is_critical(pod) => {
+                self.admitted.preempt(pod, &node)
+            }
+            Some(rejection) => Err(rejection),
+        }
     }
 
     /// Allocates a running pod's desired resources, or returns why they do not fit.
@@ -194,14 +223,18 @@ fn rejection(pod: &Pod, others: &[&Pod], node: &Node) -> Option<Rejection> {
         let message = "SupplementalGroupsPolicy=Strict is not supported in this node";
         return rejected("SupplementalGroupsPolicyNotSupported", message.to_owned());
     }
-    if let Some(Shortage { resource, requested, used, capacity }) = first_shortage(pod, others, node) {
+    if let Some(Shortage { resource, requested, used, capacity }) = shortages(pod, others, node).first() {
         let message = format!(
             "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
         );
         return rejected(&format!("OutOf{resource}"), message);
     }
-    let (name, description) = failed_predicate(pod, spec, others, node)?;
-    rejected(name, format!("Predicate {name} failed: {description}"))
+    predicate_rejection(pod, others, node)
+}
+
+fn predicate_rejection(pod: &Pod, others: &[&Pod], node: &Node) -> Option<Rejection> {
+    let (name, description) = failed_predicate(pod, pod.spec.as_ref()?, others, node)?;
+    Some(Rejection { reason: name.to_owned(), message: format!("Predicate {name} failed: {description}") })
 }
 
 /// Returns the node's allocatable resources.
@@ -225,8 +258,8 @@ fn infeasible(pod: &Pod, node: &Node) -> Option<Rejection> {
     })
 }
 
-/// Returns the first insufficient resource, in upstream's order.
-fn first_shortage(pod: &Pod, others: &[&Pod], node: &Node) -> Option<Shortage> {
+/// Returns the insufficient resources, in upstream's order.
+fn shortages(pod: &Pod, others: &[&Pod], node: &Node) -> Vec<Shortage> {
     let capacity = capacity(node);
     let mut wanted = pod_resources::requests(pod);
     // Ignore extended resources that the node does not advertise, such as cluster-level ones.
@@ -239,8 +272,9 @@ fn first_shortage(pod: &Pod, others: &[&Pod], node: &Node) -> Option<Shortage> {
         let order = ["pods", "cpu", "memory", "ephemeral-storage"];
         order.iter().position(|known| *known == name).unwrap_or(order.len())
     };
-    let short = node_fit::shortages(&wanted, &used, &capacity);
-    short.into_iter().min_by_key(|short| rank(&short.resource))
+    let mut short = node_fit::shortages(&wanted, &used, &capacity);
+    short.sort_by_key(|short| rank(&short.resource));
+    short
 }
 
 fn is_extended(name: &str) -> bool {

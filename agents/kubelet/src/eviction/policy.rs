@@ -9,7 +9,7 @@ use client::k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequir
 use tokio::time::Instant;
 
 use crate::eviction::thresholds::{Signal, Threshold};
-use crate::pod::identity::runtime_uid;
+use crate::pod::identity::{is_static, mirrored, runtime_uid};
 use crate::pod::resources::{amount, binary, value};
 use crate::pod::spec::{all_containers, is_terminal};
 use crate::stats::{ContainerUsage, PodUsage, Snapshot};
@@ -23,8 +23,18 @@ pub(crate) struct Victim {
     /// The pod's UID in the container runtime.
     pub(crate) uid: String,
     pub(crate) message: String,
-    /// Whether a soft threshold caused the eviction, in which case the pod gets a capped grace period.
-    pub(crate) is_soft: bool,
+    pub(crate) cause: Cause,
+}
+
+/// Why a pod is evicted, which determines its grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// A hard threshold, or the pod's own limit. It gets no grace period.
+    Hard,
+    /// A soft threshold. The grace period is capped.
+    Soft,
+    /// A critical pod needs its resources. It gets its whole grace period.
+    Preemption,
 }
 
 /// The time since which each threshold has been met. Bounded by the number of thresholds.
@@ -67,7 +77,7 @@ pub(crate) fn over_storage_limits(pods: &[Arc<Pod>], snapshot: &Snapshot) -> Vec
     let victims = pods.iter().filter(|pod| is_active(pod)).filter_map(|pod| {
         let uid = runtime_uid(pod);
         let message = over_limit(pod, snapshot.pods.get(uid)?)?;
-        Some(Victim { uid: uid.to_owned(), message, is_soft: false })
+        Some(Victim { uid: uid.to_owned(), message, cause: Cause::Hard })
     });
     victims.collect()
 }
@@ -145,7 +155,8 @@ pub(crate) fn choose(
     {
         message.extend(usage.containers.iter().map(|container| above_request(pod, container, signal)));
     }
-    Some(Victim { uid: runtime_uid(pod).to_owned(), message, is_soft: !threshold.is_hard() })
+    let cause = if threshold.is_hard() { Cause::Hard } else { Cause::Soft };
+    Some(Victim { uid: runtime_uid(pod).to_owned(), message, cause })
 }
 
 fn above_request(pod: &Pod, usage: &ContainerUsage, signal: Signal) -> String {
@@ -185,11 +196,11 @@ fn is_active(pod: &Pod) -> bool {
 
 /// Returns whether a pod is exempt from eviction: a static pod, or one with a system-critical priority.
 pub(crate) fn is_critical(pod: &Pod) -> bool {
-    let annotations = pod.metadata.annotations.as_ref();
-    let is_static = annotations.is_some_and(|all| all.contains_key(crate::pod::identity::CONFIG_MIRROR));
     let empty = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&empty);
-    is_static || spec.priority.is_some_and(|priority| priority >= CRITICAL_PRIORITY)
+    is_static(pod)
+        || mirrored(pod).is_some()
+        || spec.priority.is_some_and(|priority| priority >= CRITICAL_PRIORITY)
 }
 
 #[cfg(test)]
@@ -332,14 +343,14 @@ mod tests {
         let snapshot = snapshot(0, vec![uses("within", 0, 10), uses("above", 0, 11)]);
         let victims = over_storage_limits(&pods, &snapshot);
         let message = "Usage of EmptyDir volume \"v\" exceeds the limit \"10Mi\". ".to_owned();
-        assert_eq!(victims, [Victim { uid: "above".to_owned(), message, is_soft: false }]);
+        assert_eq!(victims, [Victim { uid: "above".to_owned(), message, cause: Cause::Hard }]);
         let plain = [pod("above", 0, "0", json!([{ "name": "v", "emptyDir": {} }]))];
         let snapshot = Snapshot { pods: [uses("above", 0, 1025)].into(), ..Snapshot::default() };
         let message =
             "Pod ephemeral local storage usage exceeds the total limit of containers 1Gi. ".to_owned();
         assert_eq!(
             over_storage_limits(&plain, &snapshot),
-            [Victim { uid: "above".to_owned(), message, is_soft: false }]
+            [Victim { uid: "above".to_owned(), message, cause: Cause::Hard }]
         );
     }
 }

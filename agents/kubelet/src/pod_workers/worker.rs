@@ -26,12 +26,13 @@ use crate::admission::{Rejection, security};
 use crate::backoff::after;
 use crate::context::NodeContext;
 use crate::devices::manager::DeviceManager;
-use crate::eviction::EvictionManager;
-use crate::eviction::policy::Victim;
+use crate::eviction::policy::{Cause, Victim};
+use crate::eviction::{EvictionManager, VICTIM_WAIT};
 use crate::fence::Fence;
 use crate::metrics;
 use crate::plan::sync_state::{Failure, PullFailure, SyncState};
 use crate::plan::{self, Op, Plan, Termination};
+use crate::pleg::RELIST_INTERVAL;
 use crate::pod::identity::{PodIdentity, container_ref, is_static};
 use crate::pod::spec::{find_container, is_sidecar, is_terminal};
 use crate::pod::start_failure::{StartFailure, Waiting, waiting};
@@ -96,6 +97,23 @@ pub(crate) struct WorkerContext {
     pub(crate) devices: Arc<DeviceManager>,
     pub(crate) eviction: Arc<EvictionManager>,
     pub(crate) fence: Arc<Fence>,
+}
+
+impl WorkerContext {
+    /// Has a pod terminated by its worker, and waits until its containers have stopped.
+    async fn preempt(&self, victim: &Pod) {
+        let message = "Preempted in order to admit critical pod".to_owned();
+        self.eviction.add(Victim { uid: uid(victim).to_owned(), message, cause: Cause::Preemption });
+        let has_stopped = |observed: Observed| !observed.containers.iter().any(Container::is_running);
+        let stopped = async {
+            while !observe(&self.node.cri, uid(victim)).await.is_ok_and(has_stopped) {
+                tokio::time::sleep(RELIST_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(grace_period(victim).saturating_add(VICTIM_WAIT), stopped).await.is_err() {
+            tracing::warn!(pod = %name(victim), "preempted pod has not stopped; starting the critical pod anyway");
+        }
+    }
 }
 
 /// The state of one pod's worker task.
@@ -352,7 +370,12 @@ impl Worker {
                 Some(Rejection::unexpected(format!("Allocate failed due to {error}, which is unexpected")));
         }
         if rejected.is_none() {
-            rejected = self.shared.admission.admit_pod(pod).await;
+            match self.shared.admission.admit_pod(pod).await {
+                Ok(victims) => {
+                    join_all(victims.iter().map(|victim| self.shared.preempt(victim))).await;
+                }
+                Err(rejection) => rejected = Some(rejection),
+            }
         }
         if let Some(Rejection { reason, message }) = rejected {
             self.fail(&reason, format!("Pod was rejected: {message}"), None, false);
@@ -376,16 +399,20 @@ impl Worker {
         if self.sync_state.failed.is_some() || is_terminal(pod) {
             return;
         }
-        let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-        let own = Duration::from_secs(own.and_then(|own| u64::try_from(own).ok()).unwrap_or(30));
+        let own = grace_period(pod);
         if let Some(phase) = self.shared.eviction.shutdown().filter(|phase| phase.includes(pod)) {
             let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
             self.fail("Terminated", message, Some(own.min(phase.grace)), true);
-        } else if let Some(Victim { message, is_soft, .. }) = self.shared.eviction.victim(uid(pod)) {
-            self.node.events.warning(PodIdentity::of(pod).reference(None), "Evicted", message.clone());
-            let allowed = self.node.config.eviction_pod_grace_max.min(own);
-            let grace = if is_soft { allowed.max(EVICTION_GRACE) } else { EVICTION_GRACE };
-            self.fail("Evicted", message, Some(grace), true);
+        } else if let Some(Victim { message, cause, .. }) = self.shared.eviction.victim(uid(pod)) {
+            let (reason, grace) = match cause {
+                Cause::Hard => ("Evicted", EVICTION_GRACE),
+                Cause::Soft => {
+                    ("Evicted", self.node.config.eviction_pod_grace_max.min(own).max(EVICTION_GRACE))
+                }
+                Cause::Preemption => ("Preempting", own),
+            };
+            self.node.events.warning(PodIdentity::of(pod).reference(None), reason, message.clone());
+            self.fail(reason, message, Some(grace), true);
         }
     }
 
@@ -1095,6 +1122,11 @@ async fn deletion_requested(desired: &mut watch::Receiver<DesiredPod>) {
 /// Returns a container's ID without the runtime's name.
 fn runtime_id(status: &ContainerStatus) -> Option<&str> {
     Some(status.container_id.as_deref()?.split_once("://")?.1)
+}
+
+fn grace_period(pod: &Pod) -> Duration {
+    let seconds = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+    Duration::from_secs(seconds.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or(30))
 }
 
 fn earlier(a: Option<Timestamp>, b: Timestamp) -> Option<Timestamp> {

@@ -1,4 +1,4 @@
-//! Device plugins, with the one in `testdata/device-plugin`.
+//! Device plugins, with the one in `testdata/device-plugin`, and preemption for an extended resource without one.
 
 use std::fs;
 use std::sync::Arc;
@@ -9,7 +9,10 @@ use serde_json::{Value, json};
 
 use crate::fixtures::{TIMEOUT, create_namespace, get, pod, shared_with, wait_for_value};
 
-pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "devices::allocation", run: allocation }];
+pub(crate) const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "devices::allocation", run: allocation },
+    Scenario { name: "devices::critical_pod_preempts", run: critical_pod_preempts },
+];
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[Scenario { name: "devices::outages", run: outages }];
 
 const NODE: &str = "worker-1";
@@ -89,6 +92,15 @@ impl Fixture {
         logged.with_context(|| self.kubectl.ok(&["describe", "pod", pod]).unwrap_or_default())
     }
 
+    /// Checks that the container of the running pod `second` did not start before that of `first` had ended.
+    fn expect_succession(&self, first: &str, second: &str) -> Result<()> {
+        wait_for_value(&self.kubectl, &["pod", first], "..state.terminated.exitCode", "137")?;
+        let ended = get(&self.kubectl, &["pod", first], "..state.terminated.finishedAt")?;
+        let started = get(&self.kubectl, &["pod", second], "..running.startedAt")?;
+        ensure!(ended <= started, "{first} ended at {ended}, but {second} started at {started}");
+        Ok(())
+    }
+
     fn expect_rejection(&self, pod: &str, cause: &str) -> Result<()> {
         wait_for_value(&self.kubectl, &["pod", pod], ".status.reason", "UnexpectedAdmissionError")?;
         let message = get(&self.kubectl, &["pod", pod], ".status.message")?;
@@ -134,6 +146,37 @@ fn allocation() -> Result<()> {
     fixture.expect_log("third", "c", "a")
 }
 
+fn critical_pod_preempts() -> Result<()> {
+    let fixture = Fixture::new("preemption")?;
+    let kubectl = &fixture.kubectl;
+    let slots = json!({"example.com/slot": "3"});
+    let patch = json!({"status": {"capacity": slots, "allocatable": slots}}).to_string();
+    kubectl.ok(&["patch", "node", NODE, "--subresource=status", "-p", &patch])?;
+    let start = |name: &str, slots: &str, class: Option<&str>| {
+        let container = json!({"name": "c", "image": fixture.image, "command": ["sleep", "1d"],
+            "resources": {"limits": {"example.com/slot": slots}}});
+        let spec = json!({"nodeName": NODE, "priorityClassName": class, "terminationGracePeriodSeconds": 2, "containers": [container]});
+        fixture.start(name, spec)
+    };
+    start("small", "1", None)?;
+    start("large", "2", None)?;
+    wait_for_value(kubectl, &["pods"], ".items[*].status.phase", "Running Running")?;
+    start("ordinary", "2", None)?;
+    wait_for_value(kubectl, &["pod", "ordinary"], ".status.reason", "OutOfexample.com/slot")?;
+
+    start("critical", "2", Some("system-node-critical"))?;
+    wait_for_value(kubectl, &["pod", "critical"], ".status.phase", "Running")?;
+    let reasons = ".status.reason} {.status.conditions[?(@.type=='DisruptionTarget')].reason";
+    wait_for_value(kubectl, &["pod", "large"], reasons, "Preempting TerminationByKubelet")?;
+    fixture.expect_succession("large", "critical")?;
+
+    // Nothing is terminated in vain.
+    start("equal", "2", Some("system-node-critical"))?;
+    fixture.expect_rejection("equal", "reclaim resources: [(res: example.com/slot, q: 1), ]")?;
+    ensure!(get(kubectl, &["pod", "small"], ".status.phase")? == "Running");
+    Ok(())
+}
+
 fn outages() -> Result<()> {
     let fixture = Fixture::new("outages")?;
     let kubectl = &fixture.kubectl;
@@ -162,11 +205,7 @@ fn outages() -> Result<()> {
     fixture.start("successor", json!({"containers": [container]}))?;
     kubectl.ok(&["patch", "pod", "slow", "-p", r#"{"spec": {"activeDeadlineSeconds": 1}}"#])?;
     wait_for_value(kubectl, &["pod", "successor"], ".status.phase", "Running")?;
-    let ended = get(kubectl, &["pod", "slow"], "..state.terminated.finishedAt")?;
-    ensure!(
-        !ended.is_empty() && ended <= get(kubectl, &["pod", "successor"], "..running.startedAt")?,
-        "{ended}"
-    );
+    fixture.expect_succession("slow", "successor")?;
     kubectl.ok(&["delete", "pod", "second", "successor", "--grace-period=1"])?;
 
     // After a reboot, the pod gets a device that works.
