@@ -2,7 +2,7 @@
 //!
 //! Every call has a timeout. Errors keep the gRPC code and message, which appear in pod statuses and events.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -128,6 +128,9 @@ impl Cri {
         let request = cri::StatusRequest { verbose: false };
         let response = call("status", CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
         let mut readiness = Readiness::default();
+        for handler in response.runtime_handlers {
+            readiness.handlers.insert(handler.name, handler.features.unwrap_or_default());
+        }
         for condition in response.status.map(|status| status.conditions).unwrap_or_default() {
             let message = if condition.status {
                 None
@@ -385,11 +388,15 @@ impl Cri {
     }
 }
 
-/// Runtime and network readiness. Each field holds the reason for not being ready, or `None` if ready.
+/// Runtime and network readiness.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Readiness {
+    /// Why the runtime is not ready, or `None` if it is.
     pub(crate) runtime: Option<String>,
+    /// The same for the network.
     pub(crate) network: Option<String>,
+    /// What each runtime handler can do. The default one has an empty name. containerd 1.x reports none.
+    pub(crate) handlers: BTreeMap<String, cri::RuntimeHandlerFeatures>,
 }
 
 pub(crate) fn image_spec(name: &str) -> cri::ImageSpec {

@@ -8,3 +8,4 @@ pub(crate) mod log_rotation;
 pub(crate) mod manager;
 pub(crate) mod observed;
 mod start_limiter;
+mod user_namespace;

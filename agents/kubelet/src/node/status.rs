@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::k8s_openapi::api::core::v1::{
-    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeSpec,
-    NodeStatus, NodeSystemInfo, Taint,
+    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo, Taint,
 };
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -44,7 +44,7 @@ pub(crate) fn object(
     }
     let unchecked = "container runtime status check may not have completed yet".to_owned();
     let starting = NodeObservation {
-        readiness: Ok(Readiness { runtime: Some(unchecked), network: None }),
+        readiness: Ok(Readiness { runtime: Some(unchecked), ..Readiness::default() }),
         images: Vec::new(),
         pressures: BTreeSet::new(),
         is_shutting_down: false,
@@ -130,6 +130,7 @@ pub(crate) fn status(
             system_uuid: machine.system_uuid.clone(),
             ..NodeSystemInfo::default()
         }),
+        runtime_handlers: seen.readiness.as_ref().ok().map(runtime_handlers),
         images: Some(image_list(&seen.images)),
         ..NodeStatus::default()
     }
@@ -211,7 +212,7 @@ fn conditions(seen: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<N
         Ok(Readiness { network: Some(why), .. }) => {
             Some(format!("container runtime network not ready: {why}"))
         }
-        Ok(Readiness { runtime: None, network: None }) => None,
+        Ok(Readiness { runtime: None, network: None, .. }) => None,
     };
     let ready = match failure {
         None => condition("Ready", "True", "KubeletReady", "kubelet is posting ready status".to_owned()),
@@ -246,6 +247,17 @@ fn conditions(seen: &NodeObservation, old: &NodeStatus, now: Timestamp) -> Vec<N
     // Scripts take the last condition for this one.
     all.push(ready);
     all
+}
+
+fn runtime_handlers(readiness: &Readiness) -> Vec<NodeRuntimeHandler> {
+    let handlers = readiness.handlers.iter().map(|(name, features)| NodeRuntimeHandler {
+        name: Some(name.clone()),
+        features: Some(NodeRuntimeHandlerFeatures {
+            recursive_read_only_mounts: Some(features.recursive_read_only_mounts),
+            user_namespaces: Some(features.user_namespaces),
+        }),
+    });
+    handlers.collect()
 }
 
 fn image_list(images: &[cri::Image]) -> Vec<ContainerImage> {

@@ -56,6 +56,7 @@ pub(crate) fn container(name: &str, attempt: u32, state: State) -> Container {
         log_path: "/log".into(),
         message_file: None,
         message_from_log: false,
+        recursive_read_only: Vec::new(),
     }
 }
 

@@ -12,8 +12,10 @@ use crate::volumes::sub_path::SubPathError;
 /// Why a sandbox could not be created.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SandboxError {
-    #[error("RuntimeClass handler \"\" does not support user namespaces")]
-    UserNamespace,
+    #[error("RuntimeClass handler {0:?} does not support user namespaces")]
+    UserNamespace(String),
+    #[error("failed to allocate a user namespace: {0}")]
+    IdRange(io::Error),
     #[error("failed to ensure that the pod: {uid} cgroups exist and are correctly applied: {source}")]
     Cgroups { uid: String, source: io::Error },
     #[error("failed to read --resolv-conf {}: {source}", .path.display())]
@@ -54,6 +56,8 @@ pub(crate) enum ConfigError {
     Files(#[from] io::Error),
     #[error(transparent)]
     SubPath(#[from] SubPathError),
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
     #[error(transparent)]
     Device(#[from] DeviceError),
     #[error(transparent)]

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::{Container as Spec, ObjectReference, Pod, Volume};
+use client::k8s_openapi::api::core::v1::{Container as Spec, ObjectReference, Pod, Volume, VolumeMount};
 use client::k8s_openapi::api::node::v1::RuntimeClass;
 use client::kube::Api;
 use jiff::Timestamp;
@@ -36,6 +36,7 @@ use crate::runtime::dns::{Resolver, fit_limits, hosts_file};
 use crate::runtime::error::{ConfigError, ResizeError, SandboxError};
 use crate::runtime::observed::{Container, Observed};
 use crate::runtime::start_limiter::StartLimiter;
+use crate::runtime::user_namespace::{self, IdRange};
 use crate::volumes::csi::mounter::CsiVolumes;
 use crate::volumes::error::VolumeError;
 use crate::volumes::image::mount_image;
@@ -110,12 +111,6 @@ impl RuntimeManager {
             let message = format!("Failed to create pod sandbox: {error}");
             self.node.events.warning(identity.reference(None), "FailedCreatePodSandBox", message);
         };
-        let spec = pod.spec.as_ref();
-        if spec.and_then(|spec| spec.host_users) == Some(false) {
-            // Running without the requested user namespace would make the pod's root the host's root.
-            failed(SandboxError::UserNamespace);
-            return Err(());
-        }
         let unmounted = |error: VolumeError| {
             self.node.events.warning(identity.reference(None), "FailedMount", error.to_string());
         };
@@ -137,6 +132,14 @@ impl RuntimeManager {
             self.node.events.warning(identity.reference(None), "DNSConfigForming", message);
         }
         let handler = self.runtime_handler(pod).await.map_err(&failed)?;
+        if let Some(ids) = self.id_range(pod).await.map_err(&failed)? {
+            // An old runtime ignores the request, which would make the pod's root the host's root.
+            if !self.features(&handler).await.map_err(&failed)?.user_namespaces {
+                failed(SandboxError::UserNamespace(handler));
+                return Err(());
+            }
+            ids.apply_to_sandbox(&mut sandbox);
+        }
         let _slot = self.limiter.acquire().await;
         drop(next);
         let created = self.node.cri.run_sandbox(sandbox, handler).await;
@@ -154,6 +157,34 @@ impl RuntimeManager {
             Ok(class) => Ok(class.handler),
             Err(error) => Err(SandboxError::RuntimeClass { name: name.to_owned(), source: Box::new(error) }),
         }
+    }
+
+    /// Returns what the runtime reports that a handler can do.
+    async fn features(&self, handler: &str) -> Result<cri::RuntimeHandlerFeatures, SandboxError> {
+        let mut readiness = self.node.cri.ready().await.map_err(SandboxError::Runtime)?;
+        Ok(readiness.handlers.remove(handler).unwrap_or_default())
+    }
+
+    /// Returns the IDs of the pod's user namespace, or `None` if it uses the host's.
+    async fn id_range(&self, pod: &Pod) -> Result<Option<IdRange>, SandboxError> {
+        if pod.spec.as_ref().and_then(|spec| spec.host_users) != Some(false) {
+            return Ok(None);
+        }
+        let dir = self.node.config.pod_dir(&PodIdentity::of(pod).uid);
+        IdRange::of(dir).await.map(Some).map_err(SandboxError::IdRange)
+    }
+
+    /// Returns whether the mounts below a volume are to be read-only too (KEP-3857).
+    async fn is_recursive_read_only(&self, pod: &Pod, mount: &VolumeMount) -> Result<bool, ConfigError> {
+        let Some(mode @ ("Enabled" | "IfPossible")) = mount.recursive_read_only.as_deref() else {
+            return Ok(false);
+        };
+        let handler = self.runtime_handler(pod).await?;
+        let is_possible = self.features(&handler).await?.recursive_read_only_mounts;
+        if mode == "Enabled" && !is_possible {
+            return Err(ConfigError::RecursiveReadOnly(mount.name.clone()));
+        }
+        Ok(is_possible)
     }
 
     /// Refreshes the contents of a pod's mounted volumes.
@@ -202,7 +233,7 @@ impl RuntimeManager {
         let spec = find_container(pod, name).ok_or_else(not_in_pod)?;
         let spec = spec.as_ref();
         let object_ref = container_ref(pod, name);
-        let sandbox_config = self.sandbox_config(pod, observed, sandbox);
+        let mut sandbox_config = self.sandbox_config(pod, observed, sandbox);
         self.mount_images(pod, spec, &object_ref, &sandbox_config).await?;
 
         let error_event =
@@ -210,10 +241,15 @@ impl RuntimeManager {
         let ips: Vec<String> = self.pod_ips(pod, observed);
         let target = target(pod, observed, name);
         let configured = self.container_config(pod, spec, &ips, attempt, image, target).await;
-        let (container_config, sub_paths) = configured.map_err(|error| {
+        let blocked = |error: ConfigError| {
             error_event(&error.to_string());
             StartFailure::Blocked(waiting("CreateContainerConfigError", error.to_string()))
-        })?;
+        };
+        let (mut container_config, sub_paths) = configured.map_err(blocked)?;
+        if let Some(ids) = self.id_range(pod).await.map_err(|error| blocked(error.into()))? {
+            ids.apply_to_sandbox(&mut sandbox_config);
+            ids.apply_to_container(&mut container_config);
+        }
         let slot = self.limiter.acquire().await;
         let created = self.node.cri.create_container(sandbox, container_config, sandbox_config).await;
         let id = created.map_err(|error| {
@@ -353,9 +389,11 @@ impl RuntimeManager {
         stopped.is_ok()
     }
 
-    /// Removes the volumes of a terminal pod, keeping its logs.
+    /// Removes the volumes of a terminal pod and frees its user IDs, keeping its logs.
     pub(crate) async fn release_volumes(&self, pod: &Pod) -> std::io::Result<()> {
-        self.volumes.release(&PodIdentity::of(pod).uid).await
+        let uid = PodIdentity::of(pod).uid;
+        self.volumes.release(&uid).await?;
+        user_namespace::release(&self.node.config.pod_dir(&uid))
     }
 
     /// Removes a pod's directories and cgroups.
@@ -456,9 +494,7 @@ impl RuntimeManager {
             if location.is_device {
                 return Err(ConfigError::MountedDevice(wanted.name.clone()));
             }
-            if wanted.recursive_read_only.as_deref() == Some("Enabled") {
-                return Err(ConfigError::RecursiveReadOnly(wanted.name.clone()));
-            }
+            let recursive_read_only = self.is_recursive_read_only(pod, wanted).await?;
             let sub_path = match (&wanted.sub_path_expr, &wanted.sub_path) {
                 (Some(expression), _) if !expression.is_empty() => {
                     Some(env::expand_path(expression, &variables)?)
@@ -498,6 +534,7 @@ impl RuntimeManager {
                 container_path: wanted.mount_path.clone(),
                 host_path: text(&host_path),
                 readonly: wanted.read_only == Some(true) || location.read_only,
+                recursive_read_only,
                 propagation: propagation.into(),
                 ..Default::default()
             });

@@ -42,6 +42,8 @@ pub(crate) struct Container {
     /// Host path of the termination message file.
     pub(crate) message_file: Option<PathBuf>,
     pub(crate) message_from_log: bool,
+    /// The paths of the mounts that are recursively read-only.
+    pub(crate) recursive_read_only: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,6 +165,7 @@ fn container(sandbox: String, status: cri::ContainerStatus) -> Container {
             message: status.message,
         }),
     };
+    let recursive = status.mounts.into_iter().filter(|mount| mount.recursive_read_only);
     Container {
         id: status.id,
         sandbox,
@@ -176,6 +179,7 @@ fn container(sandbox: String, status: cri::ContainerStatus) -> Container {
         log_path: PathBuf::from(status.log_path),
         message_file,
         message_from_log: annotation(identity::MESSAGE_POLICY) == "FallbackToLogsOnError",
+        recursive_read_only: recursive.map(|mount| mount.container_path).collect(),
     }
 }
 

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use client::k8s_openapi::api::core::v1::{
     Container as Spec, ContainerState, ContainerStateRunning, ContainerStateTerminated,
     ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodCondition, PodIP, PodSpec, PodStatus,
+    VolumeMountStatus,
 };
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::pod_resources::qos_class;
@@ -236,6 +237,28 @@ fn last_terminated(status: &ContainerStatus) -> Option<&ContainerStateTerminated
     status.last_state.as_ref()?.terminated.as_ref()
 }
 
+/// Reports which mounts are recursively read-only. Unless the container asks for that, it would only repeat the spec.
+fn mount_statuses(spec: &Spec, container: &Container) -> Option<Vec<VolumeMountStatus>> {
+    let mounts = spec.volume_mounts.as_ref()?;
+    if mounts.iter().all(|mount| mount.recursive_read_only.is_none()) {
+        return None;
+    }
+    let statuses = mounts.iter().map(|mount| {
+        let mut status = VolumeMountStatus {
+            name: mount.name.clone(),
+            mount_path: mount.mount_path.clone(),
+            ..VolumeMountStatus::default()
+        };
+        if mount.read_only == Some(true) {
+            let is_recursive = container.recursive_read_only.contains(&mount.mount_path);
+            status.read_only = Some(true);
+            status.recursive_read_only = Some(if is_recursive { "Enabled" } else { "Disabled" }.to_owned());
+        }
+        status
+    });
+    Some(statuses.collect())
+}
+
 fn container_status(
     inputs: &StatusInputs,
     spec: &Spec,
@@ -258,6 +281,7 @@ fn container_status(
         container_id: Some(container_id(inputs, container)),
         restart_count: i32::try_from(container.attempt).unwrap_or(i32::MAX),
         started: Some(false),
+        volume_mounts: mount_statuses(spec, container),
         ..ContainerStatus::default()
     };
     // Static pods cannot be resized, and the API server may canonicalize quantities differently from the

@@ -1,5 +1,6 @@
 //! A node on its host: the conventional layout, runtime handlers, a shutdown, power cuts and a shortage of inodes.
 
+mod containerd_2;
 mod disk;
 
 use std::fs::{self, File};
@@ -25,6 +26,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "node::power_cuts",
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "node::inode_pressure", run: disk::inode_pressure },
     Scenario { name: "node::crun", run: crun },
+    Scenario { name: "node::containerd_2", run: containerd_2::features },
 ];
 
 const BRIDGE: &str = "xnode";
