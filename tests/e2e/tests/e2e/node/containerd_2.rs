@@ -1,7 +1,7 @@
 //! What needs containerd 2: user namespaces, recursive read-only mounts and CDI devices.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -77,6 +77,8 @@ fn cdi_device_of_a_plugin_on_the_host(site: &Site, kubectl: &Kubectl) -> Result<
 }
 
 fn user_namespaces(site: &mut Site, kubectl: &Kubectl) -> Result<()> {
+    // The pod's root need not be able to reach the worker's directory.
+    fs::set_permissions(site.path("a"), fs::Permissions::from_mode(0o700))?;
     let volumes = json!([
         {"name": "host", "hostPath": {"path": site.path("data"), "type": "DirectoryOrCreate"}},
         {"name": "empty", "emptyDir": {}},
