@@ -5,7 +5,7 @@
 //!
 //! `policy` parses the labels, `config` holds the defaults and exemptions, and `checks` implements the standards.
 //!
-//! Not implemented: the relaxed checks for user namespaces, which the kubelet does not support.
+//! Not implemented: the relaxed checks for pods in user namespaces.
 
 mod checks;
 pub(crate) mod config;
