@@ -21,7 +21,9 @@ use client::volume_claims::claim_name;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
+use crate::config::DEVICE_PLUGINS_DIR;
 use crate::mounts;
+use crate::plugins::watcher::REGISTRY_DIR;
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::error::ResolveError;
@@ -31,7 +33,6 @@ use crate::pod::spec::{all_containers, fs_group, service_account};
 use crate::volumes::atomic_writer::{self, FileContent, Files};
 use crate::volumes::claim::{self, Backing};
 use crate::volumes::csi::mounter::CsiVolumes;
-use crate::volumes::csi::registration::REGISTRY_DIR;
 use crate::volumes::csi::source::Source;
 use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
@@ -49,6 +50,15 @@ pub(crate) struct VolumeLocation {
     pub(crate) is_device: bool,
 }
 
+/// What knows how full a volume is.
+pub(crate) enum Meter {
+    /// The file system that contains this path.
+    FileSystem(PathBuf),
+    /// The driver of the pod's CSI volume with this name.
+    Driver(Arc<CsiVolumes>, String),
+    Unavailable,
+}
+
 /// Sets up, refreshes and tears down volumes.
 pub(crate) struct VolumeManager {
     root_dir: PathBuf,
@@ -60,9 +70,9 @@ pub(crate) struct VolumeManager {
     resolved: Mutex<HashMap<(String, String), VolumeLocation>>,
 }
 
-/// Creates the directories for pods and CSI drivers, inaccessible to other users of the host.
+/// Creates the directories for pods and plugins, inaccessible to other users of the host.
 pub(crate) fn create_dirs(root_dir: &Path) -> io::Result<()> {
-    ["pods", "plugins", REGISTRY_DIR].iter().try_for_each(|name| {
+    ["pods", "plugins", REGISTRY_DIR, DEVICE_PLUGINS_DIR].iter().try_for_each(|name| {
         fs::create_dir_all(root_dir.join(name))?;
         fs::set_permissions(root_dir.join(name), Permissions::from_mode(0o750))
     })
@@ -197,11 +207,7 @@ impl VolumeManager {
             // As upstream, fsGroup is not applied: the server decides who owns its files.
             Backing::Nfs(export) => {
                 read_only |= export.source.read_only == Some(true);
-                let dir = self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()).join(nfs::PLUGIN_DIR);
-                // An inline volume may have the name of a PersistentVolume that the pod uses too.
-                let is_taken = volumes(pod).any(|other| other.nfs.is_some() && other.name == name);
-                let point =
-                    if is_taken && volume.nfs.is_none() { format!("pv~{name}") } else { name.clone() };
+                let (dir, point) = self.nfs_mount_point(pod, volume, &name);
                 Box::pin(export.mount(&dir, &point)).await.map_err(|error| failed(error.into()))?;
                 (dir.join(point), false)
             }
@@ -214,6 +220,29 @@ impl VolumeManager {
         let location = VolumeLocation { path, read_only, is_device };
         self.resolved.lock().insert(key(pod, volume), location.clone());
         Ok(location)
+    }
+
+    /// Returns the directory and the name of the mount point of the NFS volume that [`Self::resolve`] calls `name`.
+    fn nfs_mount_point(&self, pod: &Pod, volume: &Volume, name: &str) -> (PathBuf, String) {
+        let dir = self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()).join(nfs::PLUGIN_DIR);
+        // An inline volume may have the name of a PersistentVolume that the pod uses too.
+        let is_taken = volumes(pod).any(|other| other.nfs.is_some() && other.name == name);
+        (dir, if is_taken && volume.nfs.is_none() { format!("pv~{name}") } else { name.to_owned() })
+    }
+
+    /// Returns how to measure an external volume that is set up. It does not touch the volume.
+    pub(crate) async fn meter(&self, pod: &Pod, volume: &Volume) -> Result<Meter, ClaimError> {
+        let (name, backing) = self.resolve(pod, volume).await?;
+        Ok(match backing {
+            Backing::HostPath(source, _) => Meter::FileSystem(source.path.into()),
+            Backing::Local(path) => Meter::FileSystem(path),
+            Backing::Nfs(_) => {
+                let (dir, point) = self.nfs_mount_point(pod, volume, &name);
+                Meter::FileSystem(dir.join(point))
+            }
+            Backing::Csi(source) => Meter::Driver(self.csi.clone(), source.name),
+            Backing::Device(_) => Meter::Unavailable,
+        })
     }
 
     /// Returns the name and the backing storage of an inline volume, or of the PersistentVolume bound to a claim.
@@ -457,12 +486,12 @@ fn key(pod: &Pod, volume: &Volume) -> (String, String) {
     (pod.metadata.uid.clone().unwrap_or_default(), volume.name.clone())
 }
 
-fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
+pub(crate) fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
 }
 
 /// Returns whether a volume's storage is described by a claim, or provided by a CSI driver or an NFS server.
-fn is_external(volume: &Volume) -> bool {
+pub(crate) fn is_external(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some()
         || volume.ephemeral.is_some()
         || volume.csi.is_some()

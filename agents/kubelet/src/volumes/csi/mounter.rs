@@ -1,8 +1,8 @@
 //! Stages, publishes and expands CSI volumes, and undoes that. The directory layout is upstream's.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,21 +23,26 @@ use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 use tonic::Code;
 
+use super::api::volume_usage::Unit;
 use super::api::{
-    Capability, CapacityRange, NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
-    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, OPERATION_TIMEOUT, Strings, call,
+    Capability, CapacityRange, NodeExpandVolumeRequest, NodeGetVolumeStatsRequest,
+    NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
+    NodeUnstageVolumeRequest, Strings,
 };
 use super::error::CsiError;
-use super::registration::{Driver, Drivers, PluginWatcher};
+use super::registration::{Driver, DriverHandler, Drivers};
 use super::source::Source;
 use super::{expand, node_info};
+use crate::checkpoint;
 use crate::mounts::is_mounted;
+use crate::plugins::rpc::{OPERATION_TIMEOUT, call};
+use crate::plugins::watcher::{Handler, PluginWatcher};
 use crate::pod::identity::PodIdentity;
 use crate::pod::spec::service_account;
 use crate::volumes::fs_group;
 use crate::volumes::token::TokenManager;
+use crate::volumes::usage::{Amounts, Usage};
 
-const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const POD_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 const RECORD_FILE: &str = "vol_data.json";
 const TARGET: &str = "mount";
@@ -71,13 +76,14 @@ impl Record {
         !self.is_ephemeral && driver.has(Capability::StageUnstageVolume)
     }
 
+    /// Returns the `staging_target_path`, which is empty for a volume that is not staged.
+    fn staging_path(&self, driver: &Driver) -> String {
+        if self.is_staged_by(driver) { driver.path(&self.staging_dir()) } else { String::new() }
+    }
+
     fn save(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
-        let temporary = dir.join(RECORD_FILE).with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_data()?;
-        fs::rename(temporary, dir.join(RECORD_FILE))
+        checkpoint::write(&dir.join(RECORD_FILE), &serde_json::to_vec(self)?)
     }
 }
 
@@ -111,7 +117,7 @@ pub(crate) struct CsiVolumes {
     node_name: String,
     client: Client,
     events: EventQueue,
-    drivers: Drivers,
+    drivers: Arc<Drivers>,
     /// By the volume's directory in its pod, relative to the root directory.
     mounts: Mutex<BTreeMap<PathBuf, Mount>>,
     /// By unique volume name.
@@ -129,14 +135,6 @@ struct Operation<'a> {
     declared: CSIDriverSpec,
     dir: PathBuf,
     record: Record,
-}
-
-impl Operation<'_> {
-    fn staging_path(&self) -> String {
-        let path =
-            self.record.is_staged_by(&self.driver).then(|| self.driver.path(&self.record.staging_dir()));
-        path.unwrap_or_default()
-    }
 }
 
 fn pod_dir(uid: &str) -> PathBuf {
@@ -160,21 +158,30 @@ impl CsiVolumes {
             node_name: node_name.to_owned(),
             client,
             events,
-            drivers: Drivers::default(),
+            drivers: Arc::default(),
             mounts,
             volumes: Mutex::default(),
             reporting: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Registers drivers, and keeps the Node and the CSINode up to date.
-    pub(crate) async fn run(self: Arc<Self>, nodes: Informer<Node>, task: Task) {
-        let mut watcher = PluginWatcher::new(&self.root_dir, &self.drivers);
+    /// Returns the plugin watcher's handler for CSI drivers.
+    pub(crate) fn handler(&self, nodes: Informer<Node>) -> Arc<dyn Handler> {
+        Arc::new(DriverHandler {
+            root_dir: self.root_dir.clone(),
+            node_name: self.node_name.clone(),
+            nodes,
+            drivers: self.drivers.clone(),
+        })
+    }
+
+    /// Keeps the Node and the CSINode up to date.
+    pub(crate) async fn run(self: Arc<Self>, nodes: Informer<Node>, watcher: Arc<PluginWatcher>, task: Task) {
         let mut published = None;
         loop {
-            let node = nodes.get(&ObjectKey::new("", &self.node_name));
-            watcher.scan(node.as_deref()).await;
-            if let Some(node) = node {
+            // Before the first scan, a restarted kubelet would withdraw drivers that still run.
+            watcher.scanned.notified().await;
+            if let Some(node) = nodes.get(&ObjectKey::new("", &self.node_name)) {
                 let wanted = (node.uid(), self.drivers.all());
                 let mut outcome = Ok(());
                 if published.as_ref() != Some(&wanted) {
@@ -188,7 +195,6 @@ impl CsiVolumes {
                 }
                 task.report(outcome);
             }
-            tokio::time::sleep(SCAN_INTERVAL).await;
         }
     }
 
@@ -297,6 +303,35 @@ impl CsiVolumes {
         Ok(())
     }
 
+    /// Asks the driver how full a pod's volume is. Returns `None` if it cannot tell, or the volume is not published.
+    /// This does not take the volume's lock, so that a call that hangs cannot delay a teardown.
+    pub(crate) async fn usage(&self, uid: &str, name: &str) -> Result<Option<Usage>, CsiError> {
+        let dir = pod_dir(uid).join(name);
+        let Some(Mount { record, .. }) = self.mounts.lock().get(&dir).cloned() else { return Ok(None) };
+        let driver = self.drivers.get(&record.driver_name)?;
+        if !driver.has(Capability::GetVolumeStats) {
+            return Ok(None);
+        }
+        let request = NodeGetVolumeStatsRequest {
+            volume_path: driver.path(&dir.join(TARGET)),
+            staging_target_path: record.staging_path(&driver),
+            volume_id: record.volume_handle,
+        };
+        let response: NodeGetVolumeStatsResponse =
+            call(&driver.socket, "/csi.v1.Node/NodeGetVolumeStats", OPERATION_TIMEOUT, request).await?;
+        let mut usage: Option<Usage> = None;
+        for entry in response.usage {
+            let [total, used, available] =
+                [entry.total, entry.used, entry.available].map(|amount| amount.max(0).unsigned_abs());
+            match entry.unit() {
+                Unit::Bytes => usage.get_or_insert_default().bytes = Amounts { total, used, available },
+                Unit::Inodes => usage.get_or_insert_default().inodes = Amounts { total, used, available },
+                Unit::Unknown => {}
+            }
+        }
+        Ok(usage)
+    }
+
     fn mounts_of(&self, uid: &str) -> Vec<(PathBuf, Mount)> {
         let (pod, mounts) = (pod_dir(uid), self.mounts.lock());
         let own = mounts.range(pod.clone()..).take_while(|(dir, _)| dir.starts_with(&pod));
@@ -378,7 +413,7 @@ impl CsiVolumes {
         let request = NodeStageVolumeRequest {
             volume_id: record.volume_handle.clone(),
             publish_context,
-            staging_target_path: operation.staging_path(),
+            staging_target_path: record.staging_path(driver),
             volume_capability: Some(source.capability(pod, driver)),
             secrets: self.secrets(source.csi.node_stage_secret_ref.as_ref()).await?,
             volume_context: source.csi.volume_attributes.clone().unwrap_or_default(),
@@ -397,7 +432,7 @@ impl CsiVolumes {
         let mut request = NodePublishVolumeRequest {
             volume_id: record.volume_handle.clone(),
             publish_context,
-            staging_target_path: operation.staging_path(),
+            staging_target_path: record.staging_path(driver),
             target_path: driver.path(&dir.join(TARGET)),
             volume_capability: Some(source.capability(pod, driver)),
             readonly: source.read_only,
@@ -438,7 +473,7 @@ impl CsiVolumes {
             volume_id: record.volume_handle.clone(),
             volume_path: driver.path(&dir.join(TARGET)),
             capacity_range: Some(CapacityRange { required_bytes: bytes }),
-            staging_target_path: operation.staging_path(),
+            staging_target_path: record.staging_path(driver),
             volume_capability: Some(source.capability(pod, driver)),
             secrets: self.secrets(source.csi.node_expand_secret_ref.as_ref()).await?,
         };
