@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,8 +16,9 @@ use futures::future::BoxFuture;
 use http::{Request, Response};
 use kinds::SharedCatalog;
 use registry::{Environment, Registry, ServiceRanges};
-use store_api::StoreHandle;
+use store_api::{Revision, StoreHandle};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 use crate::aggregator::{Aggregator, FrontProxy};
 use crate::audit::{AbandonedRequests, AuditSink};
@@ -178,6 +179,7 @@ impl ApiServer {
             kubelet_dials: KeyedSemaphore::new(crate::node_proxy::DIALS_MAX),
             quota_locks: KeyedSemaphore::new(1),
             has_local_path: config.has_local_path,
+            watch_floor: OnceLock::new(),
             service_port: addresses.first().map_or(DEFAULT_PORT, SocketAddr::port),
             store: config.store,
             registry,
@@ -236,6 +238,12 @@ impl ApiServer {
     /// Sets the flags that `/flagz` reports, which must contain no credentials. Only the first call has an effect.
     pub fn publish_flags(&self, flags: BTreeMap<String, String>) {
         self.chain.server.zpages.flags.get_or_init(|| flags);
+    }
+
+    /// Ends each later watch with 410 Gone once `floor` exceeds the revision at which it started, so that its client
+    /// lists again. In-process clients are exempt. Only the first call has an effect.
+    pub fn set_watch_floor(&self, floor: watch::Receiver<Revision>) {
+        self.chain.server.watch_floor.get_or_init(|| floor);
     }
 
     /// Stops accepting requests, ends all watches and waits up to the drain period for other requests to

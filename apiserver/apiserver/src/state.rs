@@ -1,14 +1,15 @@
 //! The components that the filters and handlers share.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use admission::Admission;
 use apimachinery::ApiError;
 use auth::{Attributes, Authenticator, Authorizer, Decision, TokenSigner, UserInfo};
 use registry::Registry;
-use store_api::StoreHandle;
+use store_api::{Revision, StoreHandle};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::watch;
 
 use crate::aggregator::Aggregator;
 use crate::audit::{AbandonedRequests, AuditSink};
@@ -70,6 +71,8 @@ pub(crate) struct ServerState {
     pub(crate) service_port: u16,
     /// Whether a new cluster gets the `local-path` StorageClass.
     pub(crate) has_local_path: bool,
+    /// The oldest revision from which clients may watch, if the embedding program has set one.
+    pub(crate) watch_floor: OnceLock<watch::Receiver<Revision>>,
 }
 
 impl ServerState {

@@ -32,7 +32,7 @@ mod printers;
 mod remote_command;
 mod selection;
 mod session;
-mod shell;
+pub mod shell;
 pub mod terminal;
 mod three_way_merge;
 mod validation;

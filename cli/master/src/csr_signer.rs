@@ -15,7 +15,7 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
 /// Adapts the cluster CA to the certificate controller.
-pub(crate) struct CsrSigner(pub(crate) CertificateAuthority);
+pub struct CsrSigner(pub CertificateAuthority);
 
 impl CertificateSigner for CsrSigner {
     fn read(&self, request_pem: &str) -> Result<CsrSubject, SignerError> {

@@ -40,5 +40,8 @@ mod succession;
 mod virtual_ip;
 
 pub use agents::child::run as run_controllers;
+pub use csr_signer::CsrSigner;
+pub use flags::identity::{Identity, IdentityArgs};
 pub use flags::limits::LimitArgs;
-pub use server::{MasterArgs, run};
+pub use loopback::Loopback;
+pub use server::{AuditLogArgs, MasterArgs, run};

@@ -10,15 +10,16 @@ use tower::ServiceExt;
 
 /// An in-process client with full access.
 #[derive(Clone)]
-pub(crate) struct Loopback(InProcess);
+pub struct Loopback(InProcess);
 
 impl Loopback {
-    pub(crate) fn new(server: &ApiServer) -> Loopback {
+    /// Creates a client of `server`.
+    pub fn new(server: &ApiServer) -> Loopback {
         Loopback(server.in_process(UserInfo::new("system:apiserver", [auth::MASTERS, auth::AUTHENTICATED])))
     }
 
     /// Sends an object, or a merge patch if `method` is PATCH, and returns the status of the response.
-    pub(crate) async fn send(&self, method: Method, path: &str, body: &Value) -> StatusCode {
+    pub async fn send(&self, method: Method, path: &str, body: &Value) -> StatusCode {
         let content_type =
             if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let request = Request::builder().method(method).uri(path).header("content-type", content_type);

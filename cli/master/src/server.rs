@@ -91,7 +91,7 @@ pub struct MasterArgs {
 
 /// Audit log flags, named as in kube-apiserver.
 #[derive(Args, Clone, Debug)]
-struct AuditLogArgs {
+pub struct AuditLogArgs {
     /// Write audit events to this file. Auditing is disabled if unset.
     #[arg(long, value_name = "FILE")]
     audit_log_path: Option<PathBuf>,
@@ -111,7 +111,7 @@ struct AuditLogArgs {
 
 impl AuditLogArgs {
     /// Opens the audit log, or returns `None` if auditing is disabled.
-    async fn open(&self, tasks: &Tasks) -> Result<Option<Arc<dyn AuditSink>>> {
+    pub async fn open(&self, tasks: &Tasks) -> Result<Option<Arc<dyn AuditSink>>> {
         let Some(path) = &self.audit_log_path else { return Ok(None) };
         let limits = Limits {
             bytes: self.audit_log_maxsize.max(1).saturating_mul(1024 * 1024),

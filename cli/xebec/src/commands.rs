@@ -9,6 +9,7 @@ mod controllers;
 mod doctor;
 mod down;
 mod drill;
+mod envtest;
 mod examples;
 mod export;
 mod fence_enforcer;
@@ -67,6 +68,8 @@ pub(crate) enum Command {
     Client(Box<ctl::Command>),
     Completion(completion::Completion),
     Recover(recover::Recover),
+    #[command(subcommand)]
+    Envtest(envtest::EnvtestCommand),
     Sim(sim::Sim),
     #[command(subcommand)]
     Drill(drill::DrillCommand),
@@ -107,6 +110,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Client(command) => return Ok(command.run()),
         Command::Completion(options) => completion::run(&options, self::command())?,
+        Command::Envtest(command) => return envtest::run(&command),
         Command::Sim(options) => return Ok(sim::run(&options)),
         Command::Drill(command) => return drill::run(&command),
         Command::Jepsen(options) => return Ok(jepsen::run(&options)),

@@ -41,6 +41,8 @@ fn main() -> ExitCode {
     let default_filter = match cli.command {
         // Simulated faults make the replicas log errors even when the run passes.
         Command::Sim(_) => "off",
+        // The log shares a terminal with the output of the tests.
+        Command::Envtest(_) => "warn,kube_client=off",
         // The HTTP client would log each error that these commands report themselves.
         Command::Client(_)
         | Command::Status(_)

@@ -9,6 +9,7 @@ use apimachinery::selector::FieldSelector;
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use axum::body::Body;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use http::Response;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
@@ -60,8 +61,9 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
         ));
     }
     options.hidden_until = history::hidden_until(resource, options.from).await?;
+    let expiry = expiry(resource, options.from);
     let watch = server.registry.watch(resource.kind, resource.namespace(), &options).await?;
-    let source = Source::new(resource, watch, options).await?;
+    let source = Source { expiry, ..Source::new(resource, watch, options).await? };
     let (stop, catalog, kind) =
         (server.tasks.stop.clone(), server.registry.catalog().clone(), Arc::clone(resource.kind));
     // Ending the watch makes the client reconnect, and so pick up the kind's new definition or a 404.
@@ -84,12 +86,27 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     Ok(response)
 }
 
+/// Returns the error that ends a watch when the server's watch floor passes its start, or `None` if there is no floor.
+fn expiry(resource: &ResourceRequest<'_>, from: WatchFrom) -> Option<BoxFuture<'static, ApiError>> {
+    let mut floor = resource.server.watch_floor.get()?.clone();
+    if resource.call.is_in_process {
+        return None;
+    }
+    let start =
+        if let WatchFrom::After(revision) = from { revision } else { resource.server.store.revision() };
+    Some(Box::pin(async move {
+        let reached = floor.wait_for(|floor| start < *floor).await.map_or(start, |floor| *floor);
+        ApiError::expired_watch(start.0, reached.0)
+    }))
+}
+
 /// A watch, and the charge for its initial objects until it has gone through them.
 struct Source {
     watch: ApiWatch,
     /// The initial objects, if the watch does not hold them.
     paged: Option<Items>,
     initial_memory: Option<Charge>,
+    expiry: Option<BoxFuture<'static, ApiError>>,
 }
 
 impl Source {
@@ -100,7 +117,7 @@ impl Source {
     ) -> Result<Source, ApiError> {
         let (account, size) = (&resource.call.account, Size::of(watch.initial_sizes()));
         if let Some(memory) = account.charge_if_spare(Purpose::Stream, size.total) {
-            return Ok(Source { watch, paged: None, initial_memory: Some(memory) });
+            return Ok(Source { watch, paged: None, initial_memory: Some(memory), expiry: None });
         }
         let at = ReadAt::Exact(watch.skip_initial());
         let options =
@@ -109,7 +126,7 @@ impl Source {
             Items::paged(&resource.server.registry, resource.kind, resource.namespace(), options, size);
         // The headroom is for the events, without which no watch would get through its page.
         let memory = account.charge(Purpose::Stream, size.page().min(size.total), BODY_BYTES_MAX).await?;
-        Ok(Source { watch, paged: Some(paged), initial_memory: Some(memory) })
+        Ok(Source { watch, paged: Some(paged), initial_memory: Some(memory), expiry: None })
     }
 
     async fn next(&mut self) -> Option<Result<WatchEvent, ApiError>> {
@@ -125,7 +142,12 @@ impl Source {
             return Some(event);
         }
         self.initial_memory = None;
-        self.watch.next().await
+        let Some(expiry) = &mut self.expiry else { return self.watch.next().await };
+        tokio::select! {
+            biased;
+            error = expiry => Some(Err(error)),
+            event = self.watch.next() => event,
+        }
     }
 }
 

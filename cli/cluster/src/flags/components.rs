@@ -118,7 +118,7 @@ impl ComponentArgs {
 }
 
 /// Parses `FIRST-LAST` or `FIRST+OFFSET`, like kube-apiserver.
-fn port_range(text: &str) -> Result<RangeInclusive<u16>> {
+pub fn port_range(text: &str) -> Result<RangeInclusive<u16>> {
     let (first, second) = text.split_once(['-', '+']).unwrap_or((text, text));
     let port =
         |text: &str| text.trim().parse::<u16>().ok().context("expected FIRST-LAST, such as 30000-32767");

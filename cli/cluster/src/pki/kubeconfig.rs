@@ -10,12 +10,7 @@ use crate::pki::x509::CertKeyPair;
 /// Renders a kubeconfig for one user with one context per master. The first context is the current one.
 ///
 /// `masters` holds (name, URL) pairs.
-pub(crate) fn render(
-    ca: &str,
-    user: &str,
-    pair: &CertKeyPair,
-    masters: &[(String, String)],
-) -> Result<String> {
+pub fn render(ca: &str, user: &str, pair: &CertKeyPair, masters: &[(String, String)]) -> Result<String> {
     let encode = |pem: &str| STANDARD.encode(pem);
     let clusters: Vec<Value> = masters
         .iter()

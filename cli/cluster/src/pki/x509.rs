@@ -213,7 +213,7 @@ fn ca_params(now: OffsetDateTime) -> CertificateParams {
 }
 
 /// Generates a self-signed CA.
-pub(crate) fn generate_ca(common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair> {
+pub fn generate_ca(common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair> {
     ca_with_key(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, common_name, now)
 }
 

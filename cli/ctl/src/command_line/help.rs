@@ -19,7 +19,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Workloads", WORKLOADS),
     ("Nodes and access", NODES),
     ("History", "changes history diff trace undo"),
-    ("Testing", "drill jepsen sim check bench"),
+    ("Testing", "envtest drill jepsen sim check bench"),
     ("Other", ""),
 ];
 /// As in cobra.

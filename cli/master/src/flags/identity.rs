@@ -20,8 +20,9 @@ use tokio_util::context::TokioContext;
 /// How often configuration files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The flags for authentication, authorization and admission.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct IdentityArgs {
+pub struct IdentityArgs {
     /// AuthenticationConfiguration file with OpenID Connect issuers. Changes are applied without a restart.
     #[arg(long, value_name = "FILE", conflicts_with = "oidc_issuer_url")]
     authentication_config: Option<PathBuf>,
@@ -90,10 +91,13 @@ pub(crate) struct IdentityArgs {
 
 /// What [`IdentityArgs`] configure.
 #[derive(Default)]
-pub(crate) struct Identity {
-    pub(crate) token_authenticators: Vec<Arc<dyn TokenAuthenticator>>,
-    pub(crate) authorizer_chain: Option<Arc<dyn AuthorizerChain>>,
-    pub(crate) pod_security: PodSecurityConfig,
+pub struct Identity {
+    /// The authenticators of tokens that the cluster did not issue.
+    pub token_authenticators: Vec<Arc<dyn TokenAuthenticator>>,
+    /// The webhooks around the built-in authorizers.
+    pub authorizer_chain: Option<Arc<dyn AuthorizerChain>>,
+    /// The Pod Security defaults and exemptions.
+    pub pod_security: PodSecurityConfig,
     reloaded: Vec<ReloadedFile>,
 }
 
@@ -118,7 +122,7 @@ fn invalid(flag: &str, path: &Path) -> String {
 
 impl IdentityArgs {
     /// Reads and validates the files. Contacts no provider.
-    pub(crate) async fn load(&self) -> Result<Identity> {
+    pub async fn load(&self) -> Result<Identity> {
         let mut identity = Identity::default();
         if let Some(path) = &self.authentication_config {
             let text = files::read_to_string(path)?;
@@ -190,7 +194,7 @@ impl IdentityArgs {
 
 impl Identity {
     /// Starts the jobs that apply changes to the authentication and authorization configurations.
-    pub(crate) fn start(&self, tasks: &Tasks) -> std::io::Result<()> {
+    pub fn start(&self, tasks: &Tasks) -> std::io::Result<()> {
         for file in self.reloaded.clone() {
             let name = match file.provider {
                 Provider::Issuers(_) => "authentication-config",

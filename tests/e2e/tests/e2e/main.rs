@@ -17,6 +17,7 @@ mod doctor;
 mod drill_files;
 mod drills;
 mod ecosystem;
+mod envtest;
 mod etcdctl;
 mod examples;
 mod extensions;
@@ -96,6 +97,7 @@ fn main() -> ExitCode {
         Group::new(benchmarks::SCENARIOS),
         Group::new(undo::SCENARIOS),
         Group::new(history::SCENARIOS),
+        Group::new(envtest::SCENARIOS),
         Group::new(secrets_encryption::SCENARIOS),
         Group::new(controller_process::SCENARIOS),
         Group::new(recover::SCENARIOS),
