@@ -83,14 +83,12 @@ impl AgentArgs {
         let (sender, lease) = watch::channel(None);
         tasks.spawn(follow_terms(cluster.store.clone(), sender, informers.clone()));
 
-        let selected = select(self.controllers(), &informers, cluster);
+        let mut selected = select(self.controllers(), &informers, cluster);
+        if self.nodes > 0 {
+            selected.push(Arc::new(HollowKubelet::new(&informers, self.nodes)));
+        }
         if !selected.is_empty() {
             tasks.spawn(controllers::run(selected, fenced(server, manager), lease.clone()));
-        }
-        if self.nodes > 0 {
-            let user = UserInfo::new("system:hollow-kubelet", [auth::MASTERS, auth::AUTHENTICATED]);
-            let kubelet = Arc::new(HollowKubelet::new(&informers, self.nodes));
-            tasks.spawn(controllers::run(vec![kubelet], fenced(server, user), lease.clone()));
         }
         if self.nodes > 0 || self.controllers() == ControllerSet::All {
             let client = fenced(server, UserInfo::new(auth::SCHEDULER, [auth::AUTHENTICATED]));

@@ -109,7 +109,7 @@ impl Drop for ChildGuard {
 }
 
 /// Returns a loopback URL whose port was free a moment ago.
-pub(crate) fn free_url(scheme: &str) -> Result<String> {
+pub fn free_url(scheme: &str) -> Result<String> {
     // The kernel may return the same port again until something listens on it.
     static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {
