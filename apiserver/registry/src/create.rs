@@ -29,13 +29,7 @@ impl Registry {
         mut object: Value,
         admission: &dyn AdmissionHook,
     ) -> Result<StoredObject, ApiError> {
-        if !object::resource_version(&object).is_empty() {
-            return Err(ApiError::new(
-                500,
-                StatusReason::Unknown,
-                "resourceVersion should not be set on objects to be created",
-            ));
-        }
+        let has_version = !object::resource_version(&object).is_empty();
         let namespace = namespace_of(kind, namespace);
         clear_system_metadata(kind, namespace, &mut object);
         kind.apply_defaults(&mut object);
@@ -69,6 +63,11 @@ impl Registry {
             let name = object::name(&object).to_owned();
             change.name.clone_from(&name);
             let change = self.prepare_create(kind, change, object, admission).await?;
+            // Upstream checks this in its storage layer: after validation, and not in a dry run.
+            if has_version && !context.dry_run {
+                let message = "resourceVersion should not be set on objects to be created";
+                return Err(ApiError::new(500, StatusReason::Unknown, message));
+            }
             match self.try_create(context, kind, namespace, change, namespace_revision).await? {
                 Ok(stored) => return Ok(stored),
                 Err(CreateConflict::Name { .. }) if is_generated && names_left > 1 => {

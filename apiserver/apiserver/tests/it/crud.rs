@@ -65,6 +65,15 @@ async fn names_are_generated_and_duplicates_rejected() {
 }
 
 #[tokio::test]
+async fn a_resource_version_fails_only_a_create_that_would_be_stored() {
+    let api = Api::start().await;
+    let named = |name| json!({"metadata": {"name": name, "resourceVersion": "7"}});
+    api.post(&format!("{CONFIG_MAPS}?dryRun=All"), &named("a")).await.expect(201);
+    api.post(CONFIG_MAPS, &named("not valid")).await.expect(422);
+    api.post(CONFIG_MAPS, &named("a")).await.expect(500);
+}
+
+#[tokio::test]
 async fn a_dry_run_writes_nothing() {
     let api = Api::start().await;
     let before = api.store.revision();
