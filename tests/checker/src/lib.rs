@@ -10,6 +10,7 @@
 //! Further rules apply to what a history happens to record: [`cycles`] and [`sets`] to transactions, [`faults`]
 //! to partitions, [`store_leases`] to expiry and [`pods`] to controllers. [`import`] reads the histories of
 //! Jepsen and Porcupine. Harnesses judge applications with [`probes`] and [`tenures`], and deadlines with [`starvation`].
+//! [`controllers`] judges a user's controller.
 //!
 //! # Invariants
 //! - The checker links no store code and derives its rules from the store's guarantees, so that it cannot
@@ -21,6 +22,7 @@
 //! Running workloads (see the `sim` and `drill` crates), and transactions that span several revisions.
 
 pub mod availability;
+pub mod controllers;
 pub mod cycles;
 mod edn;
 pub mod faults;

@@ -88,6 +88,20 @@ pub fn built_in(name: &str) -> Option<&'static str> {
 impl Drill {
     /// Loads the built-in drill called `source`, or else the file at that path. `masters` overrides its topology.
     pub fn load(source: &str, masters: Option<u8>, linter: &dyn Linter) -> Result<Drill, LoadError> {
+        Drill::load_with(source, masters, linter, validation::problems)
+    }
+
+    /// Loads a file as the workload of [`crate::controller`].
+    pub fn load_for_controller(source: &str, linter: &dyn Linter) -> Result<Drill, LoadError> {
+        Drill::load_with(source, None, linter, validation::controller_problems)
+    }
+
+    fn load_with(
+        source: &str,
+        masters: Option<u8>,
+        linter: &dyn Linter,
+        validate: fn(&Drill, &dyn Linter) -> Vec<Problem>,
+    ) -> Result<Drill, LoadError> {
         let text = match built_in(source) {
             Some(text) => text.to_owned(),
             None => {
@@ -107,7 +121,7 @@ impl Drill {
         }
 
         let mut problems = drill.read_files();
-        problems.extend(validation::problems(&drill, linter));
+        problems.extend(validate(&drill, linter));
         let mut lines = Vec::new();
         for Problem { field, message } in problems {
             lines.push(format!("{source}:{}: {field}: {message}", locate::line(head, &field)));

@@ -3,6 +3,7 @@
 //! A drill is a [`mod@file`]. [`run`] starts its masters and workers in network namespaces and drives them through the Kubernetes API.
 //! [`jepsen`] starts store members, Xebec's or etcd's, and drives them through the etcd API. Both inject faults
 //! with [`nemesis`], record a history for `checker`, which shares no code with the store, and end in a [`report`].
+//! [`controller`] turns the faults on a user's controller instead.
 //!
 //! # Invariants
 //! - The seed determines all faults and traffic, but not the timing of real processes: a replay repeats the
@@ -19,6 +20,7 @@ mod careless_restore;
 mod clock;
 mod cluster;
 mod conflict;
+pub mod controller;
 mod fencing;
 pub mod file;
 mod harness;

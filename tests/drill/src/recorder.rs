@@ -176,6 +176,14 @@ impl Recorder {
         checker::starvation::missed_deadline(&self.history(), from..until, limit, violation)
     }
 
+    /// Returns the time since `from` in which the host is known not to have been starved.
+    pub(crate) fn healthy_time(&self, from: u64) -> Duration {
+        let measured = self.measured_until.lock().saturating_sub(from);
+        let history = self.history();
+        let starved = history.starvation.iter().map(|time| time.until.saturating_sub(time.from.max(from)));
+        Duration::from_nanos(measured.saturating_sub(starved.sum()))
+    }
+
     /// Narrates the start of a phase.
     pub(crate) fn phase(&self, text: impl Into<String>) {
         let (at, text) = (self.now(), text.into());

@@ -3,6 +3,7 @@
 //! Pictures and figures come from the history and the functions that the checker uses, so they agree with the verdict.
 
 mod chart;
+pub mod controller;
 mod html;
 mod states;
 mod story;

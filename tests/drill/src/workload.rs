@@ -23,14 +23,17 @@ use tokio::net::TcpStream;
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::checks::Checker;
+pub(crate) use self::checks::describe as describe_check;
 pub(crate) use self::client::Client;
 use self::holders::Holders;
-use crate::file::spec::{Expectation, Probe, Wait};
+use crate::file::spec::{Check, Expectation, Probe, Wait};
 use crate::file::{Drill, Manifests};
 use crate::recorder::{Recorder, wait_until};
 
 /// Stands in a manifest for a directory that every worker can mount as a `hostPath`.
 const SHARED_DIR: &str = "${DRILL_SHARED_DIR}";
+/// A client-side apply copies the object into an annotation, for which the CRDs of many operators are too large.
+const ANNOTATION_BYTES_MAX: usize = 256 << 10;
 /// The time for an application to pull its images and start.
 const START_WAIT: Duration = Duration::from_secs(180);
 /// The time for the probes to recover after the last step, so that their last outage has an end.
@@ -81,6 +84,11 @@ impl<'a, S: Site> Workload<'a, S> {
         for manifests in self.drill.initial_manifests() {
             self.apply(manifests).await?;
         }
+        self.await_probes().await
+    }
+
+    /// Waits until every probe has succeeded.
+    pub(crate) async fn await_probes(&self) -> Result<()> {
         try_join_all(self.drill.spec.probes.iter().map(|probe| self.await_start(probe))).await?;
         Ok(())
     }
@@ -101,7 +109,11 @@ impl<'a, S: Site> Workload<'a, S> {
 
     pub(crate) async fn apply(&self, manifests: &Manifests) -> Result<()> {
         let text = manifests.text.replace(SHARED_DIR, &self.shared_dir.to_string_lossy());
-        match self.client.run(&["apply", "--filename", "-"], &text).await {
+        let mut args = vec!["apply", "--filename", "-"];
+        if text.len() > ANNOTATION_BYTES_MAX {
+            args.extend(["--server-side", "--force-conflicts"]);
+        }
+        match self.client.run(&args, &text).await {
             Ok(output) => self.narrate(&output),
             Err(error) => bail!("{}", format!("{error:#}").replace("STDIN", &manifests.source)),
         }
@@ -122,12 +134,17 @@ impl<'a, S: Site> Workload<'a, S> {
         }
     }
 
+    /// Repeats a check until it succeeds. After `limit`, returns its last error.
+    pub(crate) async fn retry(&self, check: &Check, limit: Duration) -> Result<()> {
+        Checker::new(self, check).retry(limit).await
+    }
+
     /// Returns whether the awaited check succeeded in time. If not, that is a finding.
     pub(crate) async fn wait(&self, wait: &Wait) -> bool {
         let from = self.recorder.now();
         let limit = wait.timeout.0;
         let what = checks::describe(&wait.until);
-        let Err(error) = Checker::new(self, &wait.until).retry(limit).await else {
+        let Err(error) = self.retry(&wait.until, limit).await else {
             self.recorder.note(format!("waited until {what}"));
             return true;
         };

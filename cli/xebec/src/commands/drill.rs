@@ -125,7 +125,7 @@ pub(crate) struct Heal {
 }
 
 /// Checks a drill's manifests and commands as the client does.
-struct ClientLinter;
+pub(super) struct ClientLinter;
 
 impl Linter for ClientLinter {
     fn manifests(&self, source: &str, text: &str) -> Vec<String> {

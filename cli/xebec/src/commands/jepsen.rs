@@ -1,5 +1,7 @@
 //! `xebec jepsen`: fault tests over the etcd API, for Xebec's store and for etcd.
 
+mod controller;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -7,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, ensure};
 use checker::Verdict;
-use clap::Args;
+use clap::{Args, Subcommand};
 use cluster::flags::duration::duration;
 use drill::jepsen::{Options, System, Workload};
 use drill::nemesis::{Combination, Nemesis};
@@ -16,12 +18,16 @@ use nix::unistd::Uid;
 use crate::output::exit_code::exit_code;
 use crate::output::fault_report::ReportArgs;
 
-/// Run Jepsen's etcd workloads under faults, against Xebec's store or etcd (requires root).
+/// Run fault tests against Xebec's store, etcd, or your own controller.
 ///
+/// Without a subcommand, this runs Jepsen's etcd workloads, which requires root.
 /// Each workload gets a new cluster. The workload `lock` uses a lock without fencing and must fail: alone it
 /// exits with 1, and among other workloads its violation is expected. Exit code 0: pass, 1: violation, 3: unknown.
 #[derive(Args, Clone, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Jepsen {
+    #[command(subcommand)]
+    mode: Option<Mode>,
     /// Workloads: all, or some of register, set, append, wr, watch, kubernetes, lease, lock, lock-etcd-set.
     #[arg(long, value_delimiter = ',', default_value = "all")]
     workload: Vec<String>,
@@ -53,9 +59,17 @@ pub(crate) struct Jepsen {
     report: ReportArgs,
 }
 
+#[derive(Subcommand, Clone, Debug)]
+enum Mode {
+    Controller(controller::Controller),
+}
+
 /// Runs `xebec jepsen`.
 pub(crate) fn run(jepsen: &Jepsen) -> ExitCode {
-    exit_code(run_all(jepsen))
+    exit_code(match &jepsen.mode {
+        Some(Mode::Controller(args)) => controller::run(args),
+        None => run_all(jepsen),
+    })
 }
 
 fn select<T: FromStr<Err: std::error::Error + Send + Sync + 'static>>(

@@ -97,6 +97,8 @@ pub(crate) enum Check {
     Http(HttpCheck),
     Exec(ExecCheck),
     Condition(ConditionCheck),
+    /// This command succeeds on the host, in the file's directory and with the cluster in `KUBECONFIG`.
+    Run(Vec<String>),
     /// This file in the shared directory grows.
     Appends(PathBuf),
     /// The probe of this name succeeds.

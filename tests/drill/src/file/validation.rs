@@ -5,7 +5,7 @@ use std::path::{Component, Path};
 use http::uri::PathAndQuery;
 
 use super::scalars::{FaultKind, KindRef, NodeRef, Role};
-use super::spec::{Check, Expectation, FaultStep, Procedure, Spec, Step};
+use super::spec::{Check, Expectation, FaultStep, Procedure, Spec, Step, Topology};
 use super::{Drill, Linter, Problem};
 use crate::nemesis::Nemesis;
 
@@ -27,6 +27,49 @@ pub(super) fn problems(drill: &Drill, linter: &dyn Linter) -> Vec<Problem> {
         validator.expectation(&format!("expect[{index}]"), expectation);
     }
     validator.problems
+}
+
+/// Like [`problems`], for the workload of a controller. It has no masters to break, and no containers.
+pub(super) fn controller_problems(drill: &Drill, linter: &dyn Linter) -> Vec<Problem> {
+    const NO_CONTAINERS: &str =
+        "needs containers, which a controller test lacks; check with `condition` or `run`";
+    let spec = &drill.spec;
+    let mut validator = Validator { spec, problems: Vec::new() };
+    for (field, is_set) in [
+        ("topology.masters", spec.topology.masters != Topology::default().masters),
+        ("topology.images", !spec.topology.images.is_empty()),
+        ("topology.nodeMonitorGracePeriod", spec.topology.node_monitor_grace_period.is_some()),
+        ("topology.watches", spec.topology.watches.is_some()),
+        ("procedure", spec.procedure.is_some()),
+    ] {
+        if is_set {
+            validator.reject(field, "has no effect in a controller test; remove it");
+        }
+    }
+    let needs_containers =
+        |check: &Check| matches!(check, Check::Http(_) | Check::Exec(_) | Check::Appends(_));
+    for (index, probe) in spec.probes.iter().enumerate() {
+        if needs_containers(&probe.check) {
+            validator.reject(format!("probes[{index}].check"), NO_CONTAINERS);
+        }
+    }
+    for (index, step) in spec.steps.iter().enumerate() {
+        let problem = match step {
+            Step::Fault(_) | Step::Heal => {
+                "a controller test chooses its own faults; remove this, and see --nemesis"
+            }
+            Step::Wait(wait) if needs_containers(&wait.until) => NO_CONTAINERS,
+            _ => continue,
+        };
+        validator.reject(format!("steps[{index}]"), problem);
+    }
+    for (index, expectation) in spec.expect.iter().enumerate() {
+        if let Expectation::NeverTwo(_) = expectation {
+            validator.reject(format!("expect[{index}]"), NO_CONTAINERS);
+        }
+    }
+    // The general rules would give advice on what has to go anyway.
+    if validator.problems.is_empty() { problems(drill, linter) } else { validator.problems }
 }
 
 impl Validator<'_> {
@@ -137,6 +180,11 @@ impl Validator<'_> {
                         format!("{field}.condition.object"),
                         "must be TYPE/NAME, such as deployment/web",
                     );
+                }
+            }
+            Check::Run(command) => {
+                if command.is_empty() {
+                    self.reject(format!("{field}.run"), "must not be empty");
                 }
             }
             Check::Appends(path) => {

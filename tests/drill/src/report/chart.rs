@@ -8,7 +8,7 @@ use super::text::{escape, length, seconds};
 const TICKS_MAX: u64 = 7;
 
 /// The classes that a legend explains, if the chart has them.
-const LEGEND: [(&str, &str); 14] = [
+const LEGEND: [(&str, &str); 17] = [
     ("ok", "serving or ready"),
     ("waiting", "not ready, or some requests failed"),
     ("failed", "failing"),
@@ -19,6 +19,9 @@ const LEGEND: [(&str, &str); 14] = [
     ("leader", "believes that it leads; a deposed leader may too"),
     ("tenure", "acts as the only holder"),
     ("overlap", "two holders at once"),
+    ("read", "read"),
+    ("write", "write"),
+    ("exists", "the object exists"),
     ("fault", "fault"),
     ("recovery", "recovering"),
     ("starved", "host starved"),

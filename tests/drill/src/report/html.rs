@@ -12,7 +12,7 @@ use super::{COLUMNS, Run, states, timeline, topology};
 /// Pictures beyond two rows are folded away, so that the timeline stays near the top.
 const PICTURES_SHOWN: usize = 8;
 
-fn badge(verdict: &Verdict) -> String {
+pub(super) fn badge(verdict: &Verdict) -> String {
     format!("<span class=\"badge {0}\">{0}</span>", verdict.name())
 }
 
@@ -21,18 +21,23 @@ fn run_badge(run: &Run) -> String {
     badge(&run.verdict()) + remark
 }
 
+/// Returns a page up to its heading.
+pub(super) fn head(title: &str, badge: &str) -> String {
+    let (title, style) = (escape(title), include_str!("style.css"));
+    format!(
+        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>{title}</title>\
+         <style>{style}</style></head><body><h1>{title} {badge}</h1>\n"
+    )
+}
+
 /// Renders `runs` as one page.
 pub fn html(title: &str, verdict: &Verdict, runs: &[Run]) -> String {
-    let (title, style) = (escape(title), include_str!("style.css"));
     let badge = match runs {
         [only] if only.verdict() == *verdict => run_badge(only),
         _ => badge(verdict),
     };
-    let mut page = format!(
-        "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"><title>{title}</title>\
-         <style>{style}</style></head><body><h1>{title} {badge}</h1>\n"
-    );
+    let mut page = head(title, &badge);
     if runs.len() > 1 {
         page += &overview(runs);
     }
@@ -63,24 +68,30 @@ fn sections(run: &Run) -> String {
     let mut out = format!("<p><code>{}</code></p>", escape(&run.replay));
     let mut highlighted = Vec::new();
     for finding in &run.findings {
-        out += &violation(run, finding);
         if let Verdict::Violation { highlights, .. } = &finding.verdict {
             highlighted.extend_from_slice(highlights);
         }
     }
-    if let Verdict::Unknown { why } = run.verdict() {
-        out += &format!(
-            "<section class=\"alert unknown\"><h2>No rule was shown to be broken, but this is not a pass</h2>\
-             <p>{}</p></section>",
-            escape(&why)
-        );
-    }
+    out += &alerts(run, &run.verdict());
     if let Some(span) = states::span(history) {
         out += &figures(run);
         out += &pictures(history, &span, &phases);
         out += &format!("<section>{}</section>\n", timeline::draw(history, span, &phases, &highlighted));
     }
     out + &format!("<div class=\"columns\">{}{}</div>\n", steps(&phases), rules(run))
+}
+
+/// Shows each counterexample, or why `verdict` is unknown.
+pub(super) fn alerts(run: &Run, verdict: &Verdict) -> String {
+    let mut out: String = run.findings.iter().map(|finding| violation(run, finding)).collect();
+    if let Verdict::Unknown { why } = verdict {
+        out += &format!(
+            "<section class=\"alert unknown\"><h2>No rule was shown to be broken, but this is not a pass</h2>\
+             <p>{}</p></section>",
+            escape(why)
+        );
+    }
+    out
 }
 
 /// Shows the counterexample of a finding, if it has one.
@@ -170,7 +181,7 @@ fn steps(phases: &[Phase]) -> String {
     format!("<section class=\"steps\"><h2>What happened, and why</h2>{out}</section>")
 }
 
-fn rules(run: &Run) -> String {
+pub(super) fn rules(run: &Run) -> String {
     let mut rows = String::new();
     for finding in &run.findings {
         let reason = match &finding.verdict {

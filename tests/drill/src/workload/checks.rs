@@ -4,6 +4,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -11,6 +12,7 @@ use checker::ProbeSample;
 use client::json::{items, text};
 use http::Request;
 use http_body_util::{BodyExt, Limited};
+use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use transport::Body;
 
@@ -37,13 +39,14 @@ pub(super) struct Checker<'a, 'w, S> {
 }
 
 /// Says what holds when a check succeeds.
-pub(super) fn describe(check: &Check) -> String {
+pub(crate) fn describe(check: &Check) -> String {
     match check {
         Check::Http(http) => format!("service/{} responds", http.service),
         Check::Exec(exec) => format!("`{}` succeeds in {}", exec.command.join(" "), exec.pod),
         Check::Condition(ConditionCheck { object, name, status, .. }) => {
             format!("{object} has {name}={}", status.as_deref().unwrap_or("True"))
         }
+        Check::Run(command) => format!("`{}` succeeds", command.join(" ")),
         Check::Appends(path) => format!("{} grows", path.display()),
         Check::Up(probe) => format!("{probe} is up"),
         Check::Down(probe) => format!("{probe} is down"),
@@ -58,7 +61,7 @@ pub(super) fn latest(recorder: &Recorder, probe: &str, since: u64) -> Option<Pro
 impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
     pub(super) fn new(workload: &'a Workload<'w, S>, check: &'a Check) -> Self {
         let (period, timeout) = match check {
-            Check::Exec(_) | Check::Condition(_) => THROUGH_API,
+            Check::Exec(_) | Check::Condition(_) | Check::Run(_) => THROUGH_API,
             _ => DIRECT,
         };
         Checker { workload, check, period, timeout, started: workload.recorder.now(), address: None }
@@ -96,6 +99,7 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
             }
             Check::Exec(exec) => timeout(self.timeout, self.exec(exec)).await,
             Check::Condition(condition) => timeout(self.timeout, self.condition(condition)).await,
+            Check::Run(command) => timeout(self.timeout, self.run(command)).await,
             Check::Appends(path) => return self.appends(path).await,
             Check::Up(probe) | Check::Down(probe) => return self.probe_state(probe),
         };
@@ -161,6 +165,17 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
             found.eq_ignore_ascii_case(status.as_deref().unwrap_or("True")),
             "{title} has {name}={found}"
         );
+        Ok(())
+    }
+
+    async fn run(&self, words: &[String]) -> Result<()> {
+        let (program, args) = words.split_first().context("the command is empty")?;
+        let mut command = Command::new(program);
+        command.args(args).current_dir(self.workload.drill.resolve(Path::new(".")));
+        command.env("KUBECONFIG", &self.workload.client.kubeconfig).stdin(Stdio::null()).kill_on_drop(true);
+        let output = command.output().await.with_context(|| format!("failed to start {program}"))?;
+        let printed = [output.stdout, output.stderr].concat();
+        ensure!(output.status.success(), "{} ({})", String::from_utf8_lossy(&printed).trim(), output.status);
         Ok(())
     }
 

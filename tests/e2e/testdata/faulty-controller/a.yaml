@@ -1,0 +1,4 @@
+apiVersion: example.com/v1
+kind: Pool
+metadata: {name: a}
+spec: {size: 4}
