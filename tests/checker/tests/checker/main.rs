@@ -2,6 +2,7 @@
 
 mod applications;
 mod build;
+mod controllers;
 mod evidence;
 mod import;
 mod random;

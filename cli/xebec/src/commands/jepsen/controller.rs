@@ -59,6 +59,9 @@ pub(crate) struct Controller {
     /// Do not compare these objects or this field, such as widgets:status.attempts. May be repeated.
     #[arg(long, value_name = "RESOURCE[:FIELD]", value_parser = ignore)]
     ignore: Vec<Ignore>,
+    /// The xebec binary that runs the control planes and the steps [default: this one].
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
     /// Write a self-contained HTML report to this file.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -101,7 +104,7 @@ pub(super) fn run(args: &Controller) -> Result<Verdict> {
         }
     }
     let options = Options {
-        binary: std::env::current_exe()?,
+        binary: args.binary.clone().map_or_else(std::env::current_exe, Ok)?,
         drill,
         command: args.command.clone(),
         seed: args.seed,
