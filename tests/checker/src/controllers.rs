@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::end_state::{EndState, Names};
 pub use self::end_state::{Ignore, NEMESIS_ANNOTATION};
 pub use self::trace::{Author, Change, Event, ObjectName, Request, Trace, uids};
-use crate::verdict::{Finding, Highlight, Verdict};
+use crate::verdict::{Finding, Verdict};
 
 /// The rule that every object of the reference exists, with the same fields.
 pub const SAME_STATE: &str = "it reaches the same end state";
@@ -151,14 +151,15 @@ fn check_known(trace: &Trace, request: &Request, victim: &Change, uid: &str) -> 
         return Verdict::Pass;
     };
     let replica = format!("replica {}", request.replica);
-    let moment =
-        |actor: &str, at, text| Highlight { actor: actor.to_owned(), from: at, until: Some(at), text };
     let mut moments = [
-        moment(&replica, seen, format!("sees {} with UID {}", older.name, older.uid)),
-        moment("the cluster", newer.at, format!("has a new {} with UID {uid}", newer.name)),
-        moment(&replica, victim.at, format!("deletes {} with UID {}", victim.name, victim.uid)),
+        (seen, format!("{replica} sees {} with UID {}", older.name, older.uid)),
+        (newer.at, format!("a new {} is created with UID {uid}", newer.name)),
+        (victim.at, format!("{replica} deletes {} with UID {}", victim.name, victim.uid)),
     ];
-    moments.sort_by_key(|moment| moment.from);
+    moments.sort();
     let what = format!("{replica} deleted {}, but had seen only an earlier {}", victim.name, newer.name);
-    Verdict::violation_by(what, moments)
+    Verdict::violation(
+        what,
+        moments.map(|(at, text)| format!("{:7.2} s  {text}", at as f64 / 1e9)).join("\n"),
+    )
 }

@@ -120,7 +120,7 @@ async fn run_seeds(
             .remark(print, format!("not compared, as they differ without faults: {}", volatile.join(", ")));
     }
     let baseline = Baseline { reference, writes_max: 100 + 3 * writes };
-    let planner = Planner { requests: &first.trace.requests, writing_steps: options.writing_steps() };
+    let planner = Planner { trace: &first.trace, writing_steps: options.writing_steps() };
     let mut wanted = options.nemeses.clone();
     wanted.extend(options.inject.iter().map(Fault::nemesis));
     let mut nemeses = Vec::new();
@@ -129,8 +129,8 @@ async fn run_seeds(
     {
         let lack = if nemesis == Nemesis::Pause && !first.has_lease {
             "the controller holds no Lease"
-        } else if planner.actions(nemesis).is_empty() {
-            "the controller watches nothing"
+        } else if planner.sites(nemesis).is_empty() {
+            "the controller watches nothing that changes"
         } else {
             nemeses.push(nemesis);
             continue;

@@ -17,7 +17,8 @@ fn run(number: u64) -> Trace {
         "metadata": {"generation": number, "uid": format!("{number:08}-0000-0000-0000-000000000000")},
         "status": {"observedGeneration": number, "size": 1, "note": format!("a-{number} at 2026-01-01T00:00:0{number}.{number}Z")},
     });
-    let objects = [(format!("a-{number}"), generated), ("b".to_owned(), fixed), (format!("random{number}"), json!({}))];
+    let objects =
+        [(format!("a-{number}"), generated), ("b".to_owned(), fixed), (format!("random{number}"), json!({}))];
     let changes = objects.map(|(name, object)| change(1, Event::Created, &name, &name, object));
     Trace { changes: changes.into(), ..Trace::default() }
 }
@@ -60,7 +61,9 @@ fn any_other_difference_is_a_violation_unless_it_is_ignored() {
 #[test]
 fn a_deletion_is_wrong_if_only_a_predecessor_was_known() {
     let child = json!({"metadata": {"ownerReferences": [{"uid": "new"}]}});
-    for victim in [change(5, Event::Deleted, "x", "new", json!({})), change(5, Event::Deleted, "y", "y", child)] {
+    for victim in
+        [change(5, Event::Deleted, "x", "new", json!({})), change(5, Event::Deleted, "y", "y", child)]
+    {
         let trace = |seen: &[(&str, u64)]| Trace {
             requests: vec![Request { verb: "delete", called: 4, ..Request::default() }],
             changes: vec![
@@ -75,6 +78,8 @@ fn a_deletion_is_wrong_if_only_a_predecessor_was_known() {
         assert_eq!(judge(&[("old", 1), ("new", 3)]), "pass");
         assert_eq!(judge(&[]), "pass");
         let usual = trace(&[("old", 1)]);
-        assert!(Reference::new(&usual, &usual, &[]).is_ok_and(|it| it.check_deletions(&usual).verdict.is_pass()));
+        assert!(
+            Reference::new(&usual, &usual, &[]).is_ok_and(|it| it.check_deletions(&usual).verdict.is_pass())
+        );
     }
 }

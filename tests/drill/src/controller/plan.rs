@@ -2,19 +2,21 @@
 //!
 //! A fault is tied to a step and a request, not to a time, so it means the same when other faults are removed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use checker::controllers::Request;
+use checker::controllers::{Author, Request, Trace};
 use rand::rngs::StdRng;
-use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use crate::names::{self, UnknownName};
 
-/// Each seed has this many faults of one kind, which the seeds take in turn, and [`MIXED`] of any kind.
-const FOCUSED: usize = 4;
+/// The seeds focus on each kind in turn, with this many faults. Those that last take seconds each.
+const FOCUSED_BRIEF: usize = 6;
+const FOCUSED_LASTING: usize = 4;
+/// The further faults of a seed, which are of any kind.
 const MIXED: usize = 2;
 /// Enough steps to delete an object, create it again and change it.
 const STEPS_MAX: usize = 3;
@@ -53,6 +55,16 @@ impl Nemesis {
     /// Returns the name on the command line.
     pub fn name(self) -> &'static str {
         Nemesis::ALL[self as usize].1
+    }
+
+    /// Returns whether the fault outlasts a request. Such faults take turns.
+    pub(super) fn is_lasting(self) -> bool {
+        !matches!(self, Nemesis::LostResponse | Nemesis::Error)
+    }
+
+    fn actions(self, request: &Request) -> impl Iterator<Item = Action> {
+        let all = Action::ALL.into_iter().map(|entry| entry.0);
+        all.filter(move |action| action.nemesis() == self && action.applies_to(request))
     }
 }
 
@@ -116,11 +128,6 @@ impl Action {
     /// Returns whether the fault begins before a step, and not at a request.
     pub(super) fn precedes_step(self) -> bool {
         matches!(self.nemesis(), Nemesis::Watch | Nemesis::Gone | Nemesis::Lag)
-    }
-
-    /// Returns whether the fault outlasts a request. Such faults take turns.
-    pub(super) fn is_lasting(self) -> bool {
-        !matches!(self.nemesis(), Nemesis::LostResponse | Nemesis::Error)
     }
 
     fn applies_to(self, request: &Request) -> bool {
@@ -259,7 +266,7 @@ impl FromStr for Fault {
                 "step" => fault.step = number?,
                 "verb" if !action.precedes_step() => fault.verb = value.to_owned(),
                 "skip" if !action.precedes_step() => fault.skip = number?,
-                "span" if action.is_lasting() => fault.span = number?,
+                "span" if action.nemesis().is_lasting() => fault.span = number?,
                 "resource" if action.nemesis() != Nemesis::Lag => fault.resource = value.to_owned(),
                 "behind" if action.nemesis() == Nemesis::Lag => fault.behind = number?,
                 _ => return Err(invalid()),
@@ -271,56 +278,76 @@ impl FromStr for Fault {
 
 /// Chooses faults where a run without any shows that they would hit.
 pub(super) struct Planner<'a> {
-    pub(super) requests: &'a [Request],
+    pub(super) trace: &'a Trace,
     /// The numbers of the steps that write.
     pub(super) writing_steps: Vec<usize>,
 }
 
 impl Planner<'_> {
-    /// Returns the forms of a kind that the controller gives an opportunity for.
-    pub(super) fn actions(&self, nemesis: Nemesis) -> Vec<Action> {
-        let all = Action::ALL.iter().map(|entry| entry.0).filter(|action| action.nemesis() == nemesis);
-        all.filter(|action| self.requests.iter().any(|request| action.applies_to(request))).collect()
+    /// Returns the verbs and resources that a kind can hit. A rare request gets the same chance as a frequent one.
+    pub(super) fn sites(&self, nemesis: Nemesis) -> Vec<(&str, &str)> {
+        let changed: BTreeSet<_> = self.trace.changes.iter().map(|change| &change.name.resource).collect();
+        let mut sites = BTreeSet::new();
+        for request in &self.trace.requests {
+            let matters = request.verb != "watch" || changed.contains(&request.target.resource);
+            if matters && nemesis.actions(request).next().is_some() {
+                sites.insert((request.verb, request.target.resource.as_str()));
+            }
+        }
+        sites.into_iter().collect()
     }
 
     pub(super) fn plan(&self, nemeses: &[Nemesis], seed: u64) -> Vec<Fault> {
         let mut random = StdRng::seed_from_u64(seed);
         let Some(turn) = seed.wrapping_sub(1).checked_rem(nemeses.len() as u64) else { return Vec::new() };
-        let mut kinds = vec![nemeses[turn as usize]; FOCUSED];
-        kinds.extend(nemeses.choose_multiple(&mut random, MIXED));
-        kinds.into_iter().filter_map(|nemesis| self.choose(nemesis, &mut random)).collect()
+        let focus = nemeses[turn as usize];
+        let mut counts = vec![(focus, if focus.is_lasting() { FOCUSED_LASTING } else { FOCUSED_BRIEF })];
+        counts.extend(nemeses.choose_multiple(&mut random, MIXED).map(|nemesis| (*nemesis, 1)));
+        let mut faults = Vec::new();
+        for (nemesis, count) in counts {
+            let mut sites = self.sites(nemesis);
+            sites.shuffle(&mut random);
+            for (verb, resource) in sites.into_iter().cycle().take(count) {
+                faults.extend(self.choose(nemesis, verb, resource, &mut random));
+            }
+        }
+        faults
     }
 
-    fn choose(&self, nemesis: Nemesis, random: &mut StdRng) -> Option<Fault> {
-        let action = *self.actions(nemesis).choose(random)?;
-        // Choosing the verb and resource first gives a rare request the same chance as a frequent one.
-        let mut sites: BTreeMap<_, BTreeSet<usize>> = BTreeMap::new();
-        for request in self.requests.iter().filter(|request| action.applies_to(request)) {
-            sites.entry((request.verb, &request.target.resource)).or_default().insert(request.step);
-        }
-        let ((verb, resource), steps) = sites.into_iter().choose(random)?;
-        let mut fault = Fault::new(action);
+    fn choose(&self, nemesis: Nemesis, verb: &str, resource: &str, random: &mut StdRng) -> Option<Fault> {
+        let requests = self.trace.requests.iter().filter(|request| request.target.resource == resource);
+        let hits: Vec<&Request> = requests.clone().filter(|request| request.verb == verb).collect();
+        let target = *hits.choose(random)?;
+        let mut fault = Fault::new(nemesis.actions(target).choose(random)?);
+        let any_step = self.writing_steps.choose(random).map_or(1, |step| *step);
         match nemesis {
             Nemesis::Lag => {
-                fault.step = self.writing_steps.choose(random).map_or(1, |step| step + 1);
+                fault.step = any_step + 1;
                 fault.behind = random.random_range(1..=STEPS_MAX);
                 fault.span = random.random_range(0..=1);
             }
             Nemesis::Watch | Nemesis::Gone => {
-                fault.step = self.writing_steps.choose(random).map_or(1, |step| *step);
-                fault.resource = resource.clone();
-                fault.span = random.random_range(1..=STEPS_MAX);
+                // A stall matters only while the resource changes.
+                let mut changes = self.trace.changes.iter().filter(|change| change.name.resource == resource);
+                let is_input = changes.any(|change| change.author == Author::Workload);
+                let write = requests
+                    .filter(|request| !is_input && request.is_write() && request.step > 0)
+                    .choose(random);
+                fault.step = write.map_or(any_step, |write| write.step);
+                // It takes two steps to skip a state. A compaction may hit all resources at once.
+                let is_gone = nemesis == Nemesis::Gone;
+                fault.span = random.random_range(if is_gone { 2 } else { 1 }..=STEPS_MAX);
+                if !is_gone || random.random_bool(0.5) {
+                    fault.resource = resource.to_owned();
+                }
             }
             Nemesis::LostResponse | Nemesis::Error | Nemesis::Kill | Nemesis::Pause => {
-                fault.step = steps.into_iter().choose(random)?;
+                fault.step = target.step;
                 fault.verb = verb.to_owned();
-                fault.resource = resource.clone();
-                let hits = self
-                    .requests
-                    .iter()
-                    .filter(|request| request.step == fault.step && fault.matches(request));
-                fault.skip = random.random_range(0..hits.count());
-                if action.is_lasting() {
+                fault.resource = resource.to_owned();
+                fault.skip =
+                    hits.iter().filter(|hit| hit.step == target.step && hit.called < target.called).count();
+                if nemesis.is_lasting() {
                     fault.span = random.random_range(0..=STEPS_MAX);
                 }
             }
@@ -344,15 +371,28 @@ pub(super) fn reductions(faults: &[Fault]) -> Vec<Vec<Vec<Fault>>> {
 
 #[cfg(test)]
 mod tests {
+    use checker::controllers::{Change, Event};
+
     use super::*;
 
     #[test]
     fn seeds_repeat_cover_every_action_and_survive_the_command_line() {
         let requests = ["watch", "create", "update"].map(|verb| Request { verb, ..Request::default() });
-        let planner = Planner { requests: &requests, writing_steps: vec![1, 3] };
+        let change = Change {
+            at: 0,
+            revision: 1,
+            name: requests[0].target.clone(),
+            uid: String::new(),
+            event: Event::Created,
+            author: Author::Workload,
+            fields: Vec::new(),
+            object: serde_json::Value::Null,
+        };
+        let trace = Trace { requests: requests.into(), changes: vec![change], ..Trace::default() };
+        let planner = Planner { trace: &trace, writing_steps: vec![1, 3] };
         let plan = |seed| planner.plan(&Nemesis::ALL.map(|entry| entry.0), seed);
         assert_eq!(plan(5), plan(5));
-        let faults: Vec<Fault> = (0..50).flat_map(plan).collect();
+        let faults: Vec<Fault> = (0..200).flat_map(plan).collect();
         for (action, name) in Action::ALL {
             assert!(faults.iter().any(|fault| fault.action == action), "{name}");
         }

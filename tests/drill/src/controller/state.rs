@@ -59,7 +59,7 @@ impl State {
         for (index, (fault, passed)) in self.pending.iter_mut().enumerate() {
             if fault.matches(request) {
                 *passed += 1;
-                if *passed > fault.skip && (can_last || !fault.action.is_lasting()) {
+                if *passed > fault.skip && (can_last || !fault.nemesis().is_lasting()) {
                     due.get_or_insert(index);
                 }
             }
@@ -105,7 +105,7 @@ impl State {
         let index = recorder.begin_fault_because(entry, fault.action.cause());
         self.injected.push(fault.clone());
         self.healed_at = recorder.now();
-        if fault.action.is_lasting() {
+        if fault.nemesis().is_lasting() {
             let (ready, release) = (CancellationToken::new(), CancellationToken::new());
             if fault.action != Action::Kill {
                 ready.cancel();

@@ -35,7 +35,7 @@ pub fn html(campaign: &Campaign) -> String {
     let remarks: String =
         campaign.remarks.iter().map(|text| format!("<small>{}</small>", escape(text))).collect();
     page += &format!(
-        "<div class=\"columns\"><section class=\"steps\"><h2>{title}</h2><ol>{faults}</ol><br>{remarks}</section>{}</div>\n",
+        "<div class=\"columns even\"><section class=\"steps\"><h2>{title}</h2><ol>{faults}</ol><br>{remarks}</section>{}</div>\n",
         rules(run)
     );
     page += &format!("<section>{}</section>\n{}", timeline(trial), ledger(trial));
