@@ -156,8 +156,10 @@ impl Drill {
             let path = self.resolve(path);
             let is_archive = path.extension().is_some_and(|end| end == "tar" || end == "gz" || end == "tgz");
             if !is_archive || !path.is_file() {
-                let message =
-                    format!("{} is not a .tar or .tar.gz file; `docker save` writes one", path.display());
+                let message = format!(
+                    "{} is not an existing .tar or .tar.gz file; `docker save` writes one",
+                    path.display()
+                );
                 problems.push(Problem { field: format!("topology.images[{index}]"), message });
             }
         }

@@ -72,6 +72,9 @@ impl Runner<'_, '_, '_> {
     async fn step(&mut self, step: &Step, by: Option<FaultKind>) -> Result<Flow> {
         let workload = self.workload;
         let workload = || workload.context("a live drill has no application");
+        if matches!(step, Step::Apply(_) | Step::Xebec(_)) {
+            workload()?.await_api().await;
+        }
         match step {
             Step::Phase(title) => {
                 self.harness.phase(title).await;

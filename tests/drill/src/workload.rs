@@ -20,7 +20,7 @@ use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::TcpStream;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use self::checks::Checker;
 pub(crate) use self::checks::describe as describe_check;
@@ -36,6 +36,10 @@ const SHARED_DIR: &str = "${DRILL_SHARED_DIR}";
 const ANNOTATION_BYTES_MAX: usize = 256 << 10;
 /// The time for an application to pull its images and start.
 const START_WAIT: Duration = Duration::from_secs(180);
+/// How often the drill says why a probe has not succeeded yet.
+const PROGRESS_PERIOD: Duration = Duration::from_secs(15);
+/// The time for a new leader to be elected and to take the virtual IP, even on slow disks.
+const FAILOVER_WAIT: Duration = Duration::from_secs(30);
 /// The time for the probes to recover after the last step, so that their last outage has an end.
 const SETTLE_WAIT: Duration = Duration::from_secs(60);
 /// Pods' processes that overlap for less than twice this may go unnoticed. Records are ordered exactly.
@@ -94,7 +98,12 @@ impl<'a, S: Site> Workload<'a, S> {
     }
 
     async fn await_start(&self, probe: &Probe) -> Result<()> {
-        if let Err(error) = Checker::of_probe(self, probe).retry(START_WAIT).await {
+        let started = Instant::now();
+        while let Err(error) = Checker::of_probe(self, probe).retry(PROGRESS_PERIOD).await {
+            if started.elapsed() < START_WAIT {
+                self.recorder.note(format!("waiting for probe {}: {error:#}", probe.name));
+                continue;
+            }
             let pods = self.client.run(&["get", "pods", "--all-namespaces"], "").await.unwrap_or_default();
             bail!(
                 "probe {} did not succeed within {START_WAIT:?}, before any fault: {error:#}\n{pods}",
@@ -118,6 +127,12 @@ impl<'a, S: Site> Workload<'a, S> {
             Err(error) => bail!("{}", format!("{error:#}").replace("STDIN", &manifests.source)),
         }
         Ok(())
+    }
+
+    /// Lets a failover end before a step that needs the API. If it does not, that step reports the error.
+    pub(crate) async fn await_api(&self) {
+        let read = ["get", "--raw=/api/v1/namespaces/default", "--request-timeout=2s"];
+        wait_until(FAILOVER_WAIT, async || self.client.run(&read, "").await.is_ok()).await;
     }
 
     /// Runs a client command, which must succeed.

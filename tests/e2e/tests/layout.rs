@@ -53,7 +53,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Checks and merges manifests with the schemas of the built-in kinds.
     ("ctl", &["resources", "apimachinery", "kinds", "kubeconfig", "client"]),
     // Links neither the API server nor an agent, so that it compiles in parallel with them.
-    ("cluster", &["store", "apimachinery", "auth", "admission", "registry", "client", "network", "ctl"]),
+    (
+        "cluster",
+        &["store", "apimachinery", "auth", "admission", "registry", "client", "fencing", "network", "ctl"],
+    ),
     (
         "master",
         &[

@@ -46,6 +46,16 @@ impl Node {
         if !node.ready {
             node.error = Some(message(ready));
         }
+        if object["spec"]["taints"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|taint| taint["key"] == fencing::TAINT)
+        {
+            node.problems.push(
+                "Fenced: it has stopped renewing its lease; check its worker and its network".to_owned(),
+            );
+        }
         // A kubelet writes all its conditions at once. The others are not its own, or are left from another release.
         for condition in conditions.iter().filter(|it| it["lastHeartbeatTime"] == ready["lastHeartbeatTime"])
         {
@@ -84,6 +94,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn fenced_node_has_a_problem_while_it_is_still_ready() {
+        let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+        let node = Node::of(&json!({"spec": {"taints": [{"key": "xebec.io/fenced"}]}, "status": status}));
+        assert!(node.problems[0].starts_with("Fenced"), "{node:?}");
+    }
 
     #[test]
     fn only_current_conditions_count() {

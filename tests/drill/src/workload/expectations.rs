@@ -22,28 +22,37 @@ pub(super) fn judge_probes(history: &mut History, expectations: &[Expectation]) 
 fn judge_failures(history: &History, rule: &Failures) -> Finding {
     let Failures { probe, at_most_percent } = rule;
     let samples = history.probes.get(probe).map_or(&[][..], Vec::as_slice);
-    let failed: Vec<&ProbeSample> = samples.iter().filter(|sample| sample.error.is_some()).collect();
     let is_starved = |sample: &ProbeSample| {
         history
             .starvation
             .iter()
             .any(|starved| starved.from < sample.returned && sample.called < starved.until)
     };
-    let blamed: Vec<&ProbeSample> = failed.iter().copied().filter(|sample| !is_starved(sample)).collect();
-    let allowed = samples.len() * usize::from(*at_most_percent) / 100;
-    let evidence = format!("{} of {} probes failed", failed.len(), samples.len());
+    // An attempt counts until the next one starts. Timeouts slow the probe down, so counting attempts would flatter.
+    let (mut total, mut failed, mut blamed) = (0, 0, 0);
+    for (index, sample) in samples.iter().enumerate() {
+        let length = samples.get(index + 1).map_or(sample.returned, |next| next.called) - sample.called;
+        total += length;
+        if sample.error.is_some() {
+            failed += length;
+            blamed += if is_starved(sample) { 0 } else { length };
+        }
+    }
+    let allowed = total * u64::from(*at_most_percent) / 100;
+    let evidence = format!("failed for {:.1} of {:.1} s", failed as f64 / 1e9, total as f64 / 1e9);
     let verdict = if samples.is_empty() {
         Verdict::unknown(format!("{probe} was never probed"))
-    } else if blamed.len() > allowed {
-        Verdict::violation(format!("{probe}: {evidence}"), blamed[0].error.clone().unwrap_or_default())
-    } else if failed.len() > allowed {
+    } else if blamed > allowed {
+        let first_error = samples.iter().find_map(|sample| sample.error.clone());
+        Verdict::violation(format!("{probe}: {evidence}"), first_error.unwrap_or_default())
+    } else if failed > allowed {
         Verdict::unknown(format!(
             "{probe}: {evidence}, but this host was starved; run it again on an idle host"
         ))
     } else {
         Verdict::Pass
     };
-    Finding::new(format!("{probe} fails at most {at_most_percent} % of its probes"), evidence, verdict)
+    Finding::new(format!("{probe} fails at most {at_most_percent} % of the time"), evidence, verdict)
 }
 
 /// Judges the pods of one `neverTwo`, which were observed until `end`.
@@ -140,7 +149,7 @@ mod tests {
             error: (called == 2).then(|| "refused".to_owned()),
         };
         let mut history = History::default();
-        history.probes.insert("web".to_owned(), (0..4).map(sample).collect());
+        history.probes.insert("web".to_owned(), [0, 1, 2, 4, 7].map(sample).into());
         let verdict = |history: &History, at_most_percent| {
             judge_failures(history, &Failures { probe: "web".to_owned(), at_most_percent }).verdict.name()
         };

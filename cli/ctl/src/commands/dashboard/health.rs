@@ -173,6 +173,9 @@ pub(super) fn node(node: &Value) -> Health {
     if ready["status"] != "True" {
         return Health::new(Level::Problem, "NotReady", text(&ready["message"]));
     }
+    if items(&node["spec"]["taints"]).iter().any(|taint| taint["key"] == "xebec.io/fenced") {
+        return Health::new(Level::Problem, "Fenced", "It has stopped renewing its lease.");
+    }
     let conditions = items(&node["status"]["conditions"]);
     // As in `xebec status`, what the kubelet has not written along with `Ready` is left from another release.
     let is_current = |condition: &Value| condition["lastHeartbeatTime"] == ready["lastHeartbeatTime"];
