@@ -11,13 +11,10 @@ const PATH: &str = "/xebec/v1/changes";
 /// Resources that change all the time without anyone changing anything.
 const HEARTBEATS: [(&str, &str); 2] = [("exclude", "leases.coordination.k8s.io"), ("exclude", "events")];
 /// The users under which the cluster's own components write.
-const COMPONENTS: [&str; 5] = [
-    "system:apiserver",
-    "system:kube-",
-    "system:node:",
-    "system:secrets-encrypt",
-    "system:serviceaccount:kube-system:",
-];
+const COMPONENTS: [&str; 4] = ["system:apiserver", "system:kube-", "system:node:", "system:secrets-encrypt"];
+/// Upstream's controller manager has a ServiceAccount in kube-system for each controller, with one of these endings.
+const CONTROLLER_ACCOUNTS: [&str; 5] =
+    ["-controller", "-garbage-collector", "-autoscaler", "-binder", "-publisher"];
 
 /// A position in the change feed.
 #[derive(Default)]
@@ -83,7 +80,11 @@ pub(crate) fn revision(change: &Value) -> u64 {
 
 /// Returns whether a user made the change, rather than a component of the cluster or an unknown author.
 pub(crate) fn is_request(change: &Value) -> bool {
-    change["user"].as_str().is_some_and(|user| !COMPONENTS.iter().any(|prefix| user.starts_with(prefix)))
+    let Some(user) = change["user"].as_str() else { return false };
+    match user.strip_prefix("system:serviceaccount:kube-system:") {
+        Some(account) => !CONTROLLER_ACCOUNTS.iter().any(|ending| account.ends_with(ending)),
+        None => !COMPONENTS.iter().any(|prefix| user.starts_with(prefix)),
+    }
 }
 
 /// Returns what a change did: `created`, `deleted`, or the fields that it changed.

@@ -164,7 +164,7 @@ impl OneObject {
 
 impl Selection {
     pub(crate) fn has_selector(&self) -> bool {
-        !self.selector.is_empty() || !self.field_selector.is_empty()
+        !self.selector.trim().is_empty() || !self.field_selector.trim().is_empty()
     }
 
     /// Returns the targets. With `allows_collections` unset, a type needs names or a selector.

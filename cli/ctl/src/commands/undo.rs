@@ -59,7 +59,7 @@ impl Undo {
         self.selection.check()?;
         let session = Session::open(&self.connection).await?;
         let api = &session.api;
-        let Selected { subject, timelines, at } = Box::pin(self.selection.read(&session)).await?;
+        let Selected { subject, timelines, at, is_partial } = Box::pin(self.selection.read(&session)).await?;
         let mut plan = plan::plan(&timelines, &history::volumes(api, &timelines).await?);
         execute::note_rejections(api, &mut plan.steps).await;
         if self.is_text() {
@@ -85,7 +85,7 @@ impl Undo {
             terminal::line(format_args!("To take this back: {command}"))?;
         }
         if !self.dry_run {
-            check_complete(&plan)?;
+            check_complete(&plan, is_partial)?;
         }
         Ok(session.exit_code())
     }
@@ -149,10 +149,18 @@ impl Undo {
 }
 
 /// Fails if the plan leaves the user with more to do, or achieves nothing of what was asked.
-fn check_complete(plan: &Plan) -> Result<()> {
+fn check_complete(plan: &Plan, is_partial: bool) -> Result<()> {
     let is_blocked = plan.skipped.iter().any(|step| step.skip.as_ref().is_some_and(Skip::is_failure));
     ensure!(!is_blocked, "the undo is incomplete; see the skipped objects");
-    let has_effect = !plan.steps.is_empty() || plan.resumes.is_some();
-    ensure!(has_effect || plan.skipped.is_empty(), "nothing was changed, because every object was skipped");
+    if plan.steps.is_empty() {
+        ensure!(
+            plan.skipped.is_empty() && !is_partial,
+            "nothing was changed, because every object was skipped"
+        );
+        ensure!(
+            plan.derived == 0 || plan.resumes.is_some(),
+            "nothing was changed; to restore an object that has a controller, name it and add --force"
+        );
+    }
     Ok(())
 }

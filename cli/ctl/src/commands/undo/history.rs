@@ -16,7 +16,7 @@ use crate::error::{found, status};
 use crate::feed;
 use crate::point_in_time::PointInTime;
 use crate::selection::Target;
-use crate::terminal::Progress;
+use crate::terminal::{self, Progress};
 
 /// The revision of an empty store.
 pub(super) const FIRST_REVISION: u64 = 1;
@@ -113,6 +113,7 @@ pub(super) async fn of_object(
     api: &Api,
     target: &Target,
     to: Option<PointInTime>,
+    is_forced: bool,
 ) -> Result<(Timelines, PointInTime)> {
     let (path, title) = (target.path(), target.title());
     let history = feed::changes(api, &path).await?;
@@ -124,13 +125,27 @@ pub(super) async fn of_object(
     };
     let mut old = feed::version(api, &path, at).await?;
     ensure!(!old.is_null(), "{title} did not exist at {at}; `xebec history {title}` lists its revisions");
-    if let Some(owner) = restorable::controller(&old) {
-        bail!("{title} is managed by {owner}, which would overwrite it; undo that object instead");
+    if let Some(owner) = restorable::controller(&old)
+        && !is_forced
+    {
+        bail!(
+            "{title} is managed by {owner}, which would overwrite it; undo that object instead, or add --force"
+        );
     }
+    warn_of_kept_metadata(&old, &live);
     object::set_deletion_timestamp(&mut old, None);
     let uids = BTreeSet::from([object::uid(&old).to_owned()]);
     let timeline = Timeline { old: Some(old), live, uids, ..Timeline::default() };
     Ok((Timelines { objects: BTreeMap::from([(Key::of(target), timeline)]), ..Timelines::default() }, at))
+}
+
+/// Operators write finalizers and owners, and cannot be told from users. An undo therefore leaves them as they are.
+fn warn_of_kept_metadata(before: &Value, after: &Value) {
+    for field in ["finalizers", "ownerReferences"] {
+        if !after.is_null() && before["metadata"][field] != after["metadata"][field] {
+            terminal::warn(&format!("a change of metadata.{field} is not undone; `xebec history` shows it"));
+        }
+    }
 }
 
 /// Finds the state before the deletion, or before the latest request that changed what the object declares.
@@ -149,7 +164,14 @@ async fn previous_state(api: &Api, target: &Target, history: &[Value], live: &Va
         );
         let is_found = match live {
             Value::Null => !restorable::is_terminating(&before),
-            _ => restorable::intent(&before) != restorable::intent(&version(revision).await?),
+            _ => {
+                let after = version(revision).await?;
+                let is_same = restorable::declares_the_same(&before, &after);
+                if is_same {
+                    warn_of_kept_metadata(&before, &after);
+                }
+                !is_same
+            }
         };
         if is_found {
             return Ok(PointInTime::Revision(revision - 1));

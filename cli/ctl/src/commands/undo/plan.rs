@@ -62,6 +62,7 @@ pub(super) enum Skip {
     NoParent(Key),
     StorageDeleted,
     HoldsData,
+    EndangersData,
     /// A new claim has the name of one whose volume was retained.
     OtherVolume(String),
     Contains(Key),
@@ -89,6 +90,9 @@ impl fmt::Display for Skip {
             Skip::StorageDeleted => write!(f, "it cannot return, because its storage was deleted with it"),
             Skip::HoldsData => {
                 write!(f, "deleting it may destroy the data in its volume; delete it yourself")
+            }
+            Skip::EndangersData => {
+                write!(f, "reverting it may destroy the data in a volume; change it yourself")
             }
             Skip::OtherVolume(name) => {
                 write!(f, "it is a new claim; to get the volume {name} back, delete it and undo with --force")
@@ -125,11 +129,12 @@ pub(super) fn plan(timelines: &Timelines, volumes: &Volumes) -> Plan {
         }
     }
     for (key, timeline) in &timelines.objects {
-        check_parents(key, timeline, timelines, &mut steps);
+        check_parents(key, timelines, &mut steps);
         if key.is_claim() {
             bind(key, timeline, volumes, &mut steps);
         }
     }
+    prevent_cascades(timelines, &mut steps);
     let (mut steps, skipped): (Vec<Step>, Vec<Step>) =
         steps.into_values().partition(|step| step.skip.is_none());
     sort(&mut steps);
@@ -158,6 +163,7 @@ fn step(key: &Key, old: &Value, timeline: &Timeline, volumes: &Volumes) -> Optio
         Action::Revert if volumes::has_replaced_retained(old, live, volumes) => {
             Some(Skip::OtherVolume(volumes::name(old).to_owned()))
         }
+        Action::Revert if volumes::endangers_data(old, live) => Some(Skip::EndangersData),
         Action::Delete if volumes::holds_data(live, volumes) => Some(Skip::HoldsData),
         _ => None,
     };
@@ -202,18 +208,37 @@ fn is_planned(steps: &BTreeMap<Key, Step>, key: &Key, action: Action) -> bool {
     steps.get(key).is_some_and(|step| step.action == action && step.skip.is_none())
 }
 
-/// Skips the creation of an object whose namespace or CRD stays deleted, and the deletion of a namespace or CRD that has
-/// an object which stays.
-fn check_parents(key: &Key, timeline: &Timeline, timelines: &Timelines, steps: &mut BTreeMap<Key, Step>) {
-    let stays = is_present(&timeline.live)
-        && (timeline.has_requests || key.is_claim())
-        && !is_planned(steps, key, Action::Delete);
+/// Skips the creation of an object whose namespace or CRD stays deleted.
+fn check_parents(key: &Key, timelines: &Timelines, steps: &mut BTreeMap<Key, Step>) {
     for parent in key.parents() {
         let is_gone = timelines.objects.get(&parent).is_some_and(|parent| !is_present(&parent.live));
         if is_gone && !is_planned(steps, &parent, Action::Create) {
             steps.entry(key.clone()).and_modify(|step| step.skip = Some(Skip::NoParent(parent)));
-        } else if stays && is_planned(steps, &parent, Action::Delete) {
-            steps.entry(parent).and_modify(|step| step.skip = Some(Skip::Contains(key.clone())));
+        }
+    }
+}
+
+/// Skips the deletion of a namespace, a CRD or an owner that would take with it an object which stays.
+fn prevent_cascades(timelines: &Timelines, steps: &mut BTreeMap<Key, Step>) {
+    let by_uid: BTreeMap<&str, &Key> =
+        timelines.objects.iter().map(|(key, timeline)| (object::uid(&timeline.live), key)).collect();
+    let mut staying: Vec<Key> = Vec::new();
+    for (key, timeline) in &timelines.objects {
+        let is_valuable = timeline.has_requests || timeline.has_existed || key.is_claim();
+        if is_valuable && is_present(&timeline.live) && !is_planned(steps, key, Action::Delete) {
+            staying.push(key.clone());
+        }
+    }
+    while let Some(key) = staying.pop() {
+        let mut supports = Vec::from(key.parents());
+        for uid in timelines.all_owners(object::uid(&timelines.objects[&key].live)) {
+            supports.extend(by_uid.get(uid).copied().cloned());
+        }
+        for support in supports {
+            if is_planned(steps, &support, Action::Delete) {
+                steps.entry(support.clone()).and_modify(|step| step.skip = Some(Skip::Contains(key.clone())));
+                staying.push(support);
+            }
         }
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct Timeline {
     pub(super) uids: BTreeSet<String>,
     /// Whether any user has written the object.
     pub(super) has_requests: bool,
+    /// Whether the object is older than the changes.
+    pub(super) has_existed: bool,
     /// The revision at which the caller's undo wrote the object, if no user has since.
     pub(super) undone_at: Option<u64>,
 }
@@ -55,6 +57,24 @@ pub(super) struct Timelines {
     pub(super) derived: BTreeSet<Key>,
     /// The latest request that is undone, not counting those of an undo. An undo before it was a different one.
     pub(super) last_mistake: u64,
+    /// The owners of the objects that still exist, including derived ones. Both are UIDs.
+    pub(super) owners: BTreeMap<String, Vec<String>>,
+}
+
+impl Timelines {
+    /// Returns the UIDs of an object's owners, of their owners, and so on.
+    pub(super) fn all_owners<'a>(&'a self, uid: &'a str) -> BTreeSet<&'a str> {
+        let mut found = BTreeSet::new();
+        let mut pending = vec![uid];
+        while let Some(dependent) = pending.pop() {
+            for owner in self.owners.get(dependent).into_iter().flatten() {
+                if found.insert(owner.as_str()) {
+                    pending.push(owner);
+                }
+            }
+        }
+        found
+    }
 }
 
 /// The state between two changes.
@@ -88,12 +108,21 @@ impl<'a> Replay<'a> {
         if change.key.is_parent() {
             self.kinds.insert(change.key.clone(), version["spec"]["names"]["kind"].clone());
         }
+        let uid = object::uid(version).to_owned();
+        match items(&change.after["metadata"]["ownerReferences"]) {
+            [] => self.timelines.owners.remove(&uid),
+            owners => self
+                .timelines
+                .owners
+                .insert(uid, owners.iter().map(|owner| text(&owner["uid"]).to_owned()).collect()),
+        };
         let known = self.timelines.objects.remove(&change.key);
         if known.is_none() && is_derived(version) {
             self.count_derived(&change, effect);
             return;
         }
-        let mut timeline = known.unwrap_or_default();
+        let mut timeline = known
+            .unwrap_or_else(|| Timeline { has_existed: is_present(&change.before), ..Timeline::default() });
         timeline.uids.insert(object::uid(version).to_owned());
         if effect != Effect::None {
             self.attribute(&change, effect, &mut timeline);

@@ -7,7 +7,7 @@ use apimachinery::selector::LabelSelector;
 use super::change::Change;
 
 /// The changes to some objects after a revision. An empty field matches anything.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Pattern {
     /// Counts only with a kind.
     pub(super) group: String,

@@ -62,6 +62,8 @@ pub(super) struct Selected {
     pub(super) subject: Subject,
     pub(super) timelines: Timelines,
     pub(super) at: PointInTime,
+    /// Whether named objects are left out, because they have not been deleted.
+    pub(super) is_partial: bool,
 }
 
 impl UndoSelection {
@@ -100,6 +102,7 @@ impl UndoSelection {
             feed::history(api, &target.path(), 1).await?;
         }
         let mut scope = self.scope(session, &targets).await?;
+        let mut is_partial = false;
         if self.to.is_none() {
             ensure!(scope.patterns.iter().all(|pattern| !pattern.name.is_empty()), NEEDS_TIME);
             let deletions = history::deletions(api, &scope).await?;
@@ -114,6 +117,18 @@ impl UndoSelection {
             let last = deletions.iter().map(|deletion| deletion.pattern.since + 1).max();
             scope.until =
                 last.with_context(|| format!("the history has no deletion of these objects; {NEEDS_TIME}"))?;
+            let is_deleted = |named: &Pattern| {
+                deletions.iter().any(|it| Pattern { since: named.since, ..it.pattern.clone() } == *named)
+            };
+            let others: Vec<&str> =
+                scope.patterns.iter().filter(|it| !is_deleted(it)).map(|it| &*it.name).collect();
+            is_partial = !others.is_empty();
+            if is_partial {
+                terminal::warn(&format!(
+                    "the history has no deletion of {}; for other changes, {NEEDS_TIME}",
+                    others.join(", ")
+                ));
+            }
             scope.authors =
                 Authors::Deleters(deletions.iter().map(|deletion| deletion.user.clone()).collect());
             scope.patterns = deletions.into_iter().map(|deletion| deletion.pattern).collect();
@@ -131,12 +146,12 @@ impl UndoSelection {
             has_matches || !timelines.derived.is_empty() || single.is_some(),
             "no change{place} since revision {at} matches; `xebec changes --since {at} -o wide` lists them with their authors"
         );
-        Ok(Selected { subject: Subject::Set { namespace, caller: scope.caller }, timelines, at })
+        Ok(Selected { subject: Subject::Set { namespace, caller: scope.caller }, timelines, at, is_partial })
     }
 
     async fn read_object(&self, api: &Api, target: &Target) -> Result<Selected> {
-        let (timelines, at) = history::of_object(api, target, self.to).await?;
-        Ok(Selected { subject: Subject::Object(Box::new(target.clone())), timelines, at })
+        let (timelines, at) = history::of_object(api, target, self.to, self.force).await?;
+        Ok(Selected { subject: Subject::Object(Box::new(target.clone())), timelines, at, is_partial: false })
     }
 
     fn targets(&self, session: &Session) -> Result<Vec<Target>> {

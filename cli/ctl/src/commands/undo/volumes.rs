@@ -66,6 +66,14 @@ pub(super) fn holds_data(object: &Value, volumes: &Volumes) -> bool {
     }
 }
 
+/// Returns whether reverting `live` to `old` lets a controller delete the contents of a volume.
+pub(super) fn endangers_data(old: &Value, live: &Value) -> bool {
+    let ends_retention = is_retained(live) && !is_retained(old);
+    let scales_claims_away = old["spec"]["persistentVolumeClaimRetentionPolicy"]["whenScaled"] == "Delete"
+        && old["spec"]["replicas"].as_u64() < live["spec"]["replicas"].as_u64();
+    ends_retention || scales_claims_away
+}
+
 /// Returns whether `live` is a new claim with another volume, while that of `old` still waits for it.
 pub(super) fn has_replaced_retained(old: &Value, live: &Value, volumes: &Volumes) -> bool {
     let uids = BTreeSet::from([object::uid(old).to_owned()]);

@@ -80,6 +80,39 @@ fn new_namespace_stays_if_it_has_data_or_the_objects_of_others() {
 }
 
 #[test]
+fn new_owner_stays_if_it_has_adopted_something() {
+    let owned_by = |object: &Value, uid: &str| {
+        let mut object = object.clone();
+        object["metadata"]["ownerReferences"] = json!([{"kind": "Thing", "uid": uid, "controller": true}]);
+        object
+    };
+    let database = core("Thing", "database", json!({}));
+    let set = owned_by(&core("Thing", "set", json!({})), "database");
+    for kind in ["PersistentVolumeClaim", "Secret"] {
+        let older = core(kind, "older", json!({}));
+        let adopted = owned_by(&older, "set");
+        let changes =
+            [("ann", ABSENT, &database), ("operator", ABSENT, &set), (CONTROLLER, &older, &adopted)];
+        assert_eq!(lines(&undo_ann(&changes[..2], &Volumes::new()).steps), ["Delete database"]);
+        assert_eq!(lines(&undo_ann(&changes, &Volumes::new()).skipped), ["Delete database"]);
+    }
+}
+
+#[test]
+fn revert_may_retain_data_but_not_release_it() {
+    let volume =
+        |policy: &str| core("PersistentVolume", "a", json!({"persistentVolumeReclaimPolicy": policy}));
+    let policy = json!({"whenScaled": "Delete"});
+    let set = |replicas: u32| {
+        core("Set", "a", json!({"replicas": replicas, "persistentVolumeClaimRetentionPolicy": policy}))
+    };
+    for (less, more) in [(volume("Delete"), volume("Retain")), (set(1), set(2))] {
+        assert_eq!(lines(&undo_ann(&[("ann", &more, &less)], &Volumes::new()).steps), ["Revert a"]);
+        assert_eq!(lines(&undo_ann(&[("ann", &less, &more)], &Volumes::new()).skipped), ["Revert a"]);
+    }
+}
+
+#[test]
 fn claim_gets_only_the_volume_that_was_bound_to_it() {
     let claim = core("PersistentVolumeClaim", "data", json!({"volumeName": "disk"}));
     let released_by = |uid: &str| {
