@@ -23,6 +23,8 @@ pub(crate) const NAMESPACE: &str = "k8s.io";
 
 /// Default call timeout, as upstream.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for the calls that the Node's status waits for, so that a hung runtime makes the node NotReady.
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of sandbox operations, which include running the CNI plugins.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(240);
 /// Last-resort timeout of image pulls; containerd aborts stalled pulls by itself.
@@ -126,7 +128,7 @@ impl Cri {
     /// Returns the `RuntimeReady` and `NetworkReady` conditions.
     pub(crate) async fn ready(&self) -> Result<Readiness, CriError> {
         let request = cri::StatusRequest { verbose: false };
-        let response = call("status", CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
+        let response = call("status", STATUS_TIMEOUT, self.runtime.clone().status(request)).await?;
         let mut readiness = Readiness::default();
         for handler in response.runtime_handlers {
             readiness.handlers.insert(handler.name, handler.features.unwrap_or_default());

@@ -44,6 +44,14 @@ pub fn check_downtime(history: &History, probe: &str, limit: Duration) -> Findin
         );
         verdict = verdict.and(|| starvation::missed_deadline(history, outage, limit, violation));
     }
+    for pair in samples.windows(2) {
+        let gap = Duration::from_nanos(pair[1].returned.saturating_sub(pair[0].returned));
+        if gap > limit {
+            let advice = "shorten its period and timeout";
+            verdict =
+                verdict.and(|| Verdict::unknown(format!("{probe} had no result for {gap:.2?}; {advice}")));
+        }
+    }
     verdict = verdict.and(|| match samples.last().map(|last| &last.error) {
         None => Verdict::unknown(format!("{probe} was never probed")),
         Some(Some(error)) => Verdict::unknown(format!("{probe} was still down when the run ended: {error}")),

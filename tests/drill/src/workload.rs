@@ -202,7 +202,9 @@ impl<'a, S: Site> Workload<'a, S> {
         let is_up = |probe: &Probe| {
             checks::latest(self.recorder, &probe.name, since).is_some_and(|last| last.error.is_none())
         };
-        wait_until(SETTLE_WAIT, async || self.drill.spec.probes.iter().all(is_up)).await;
+        let periods = self.drill.spec.probes.iter().map(|probe| Checker::of_probe(self, probe).period);
+        let limit = SETTLE_WAIT + periods.max().unwrap_or_default();
+        wait_until(limit, async || self.drill.spec.probes.iter().all(is_up)).await;
     }
 
     async fn probe(&self, probe: &Probe) {

@@ -56,7 +56,9 @@ pub(crate) async fn run(
             },
         };
         let now = Timestamp::now();
-        images = node.cri.images().await.unwrap_or(images);
+        if let Ok(Ok(listed)) = tokio::time::timeout(crate::cri::STATUS_TIMEOUT, node.cri.images()).await {
+            images = listed;
+        }
         let old =
             written.as_ref().map(|(status, _)| status.clone()).or(known.status.clone()).unwrap_or_default();
         let seen = status::NodeObservation {

@@ -170,7 +170,18 @@ impl Kind {
 
     /// Returns the `Warning` headers for a create (`old` is `None`) or an update of the main resource.
     pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        self.strategy.warnings(new, old)
+        let mut warnings = self.strategy.warnings(new, old);
+        // Whoever mistypes the value believes that the pods are protected.
+        for metadata in [&new["metadata"], &new["spec"]["template"]["metadata"]] {
+            if let Some(value) = metadata["labels"]["xebec.io/fencing"].as_str()
+                && !matches!(value, "true" | "false")
+            {
+                warnings.push(format!(
+                    r#"label xebec.io/fencing: {value:?} has no effect; use "true" or "false""#
+                ));
+            }
+        }
+        warnings
     }
 
     /// Returns the `Warning` headers for an update of the status subresource.

@@ -35,6 +35,14 @@ fn starvation_excuses_only_the_downtime_that_it_can_explain() {
 }
 
 #[test]
+fn probe_that_could_have_missed_an_outage_proves_nothing() {
+    let success = |second: u64| ProbeSample { called: 0, returned: second * SECOND, error: None };
+    let history =
+        History { probes: [("web".into(), vec![success(0), success(17)])].into(), ..History::default() };
+    assert_eq!(probes::check_downtime(&history, "web", Duration::from_secs(2)).verdict.name(), "unknown");
+}
+
+#[test]
 fn starvation_never_excuses_a_stale_read() {
     let stale = sample(vec![read((90, 95), Span::key("a"), 1, vec![])], vec![]);
     assert_eq!(checker::check(&History { starvation: starved(0..100), ..stale }).name(), "violation");

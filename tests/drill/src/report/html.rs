@@ -127,7 +127,7 @@ fn figures(run: &Run) -> String {
     }
     let availability = Availability::of(history);
     if let Some(percent) = availability.percent() {
-        card(format!("{percent:.1}%"), "writable while clients tried");
+        card(format!("{percent:.1}%"), "API writable while clients tried");
     }
     if let Some(longest) = availability.waits.iter().map(length).max() {
         card(seconds(longest), "longest stall of writes");
