@@ -82,7 +82,7 @@ pub(crate) enum Command {
 
 /// Returns the command line, with the examples in its help texts.
 pub(crate) fn command() -> clap::Command {
-    examples::add(ctl::command_line::program(Cli::command()), &[])
+    examples::add(ctl::command_line::program(Cli::command()))
 }
 
 /// Runs a subcommand and returns its exit code.

@@ -15,25 +15,41 @@ fn arguments(line: &str) -> Vec<&str> {
     invocation.split([')', '>']).next().unwrap_or_default().split_whitespace().collect()
 }
 
-/// Adds the examples to `command`, which is invoked by the words `path`, and to its subcommands.
-pub(super) fn add(command: Command, path: &[&str]) -> Command {
+struct Example {
+    purpose: &'static str,
+    line: &'static str,
+    arguments: Vec<&'static str>,
+}
+
+/// Adds the examples to the program and its subcommands. Every start of the binary does this, so each is parsed once.
+pub(super) fn add(program: Command) -> Command {
     const TOP_LEVEL: [&str; 5] = ["up", "status", "apply", "changes", "dashboard"];
-    let own: Vec<_> = match path {
-        [] => TOP_LEVEL
-            .iter()
-            .filter_map(|name| examples().find(|(_, line)| arguments(line)[0] == *name))
-            .collect(),
-        _ => examples().filter(|(_, line)| arguments(line).starts_with(path)).collect(),
-    };
-    let command = command.mut_subcommands(|subcommand| {
-        let name = subcommand.get_name().to_owned();
-        add(subcommand, &[path, &[name.as_str()]].concat())
-    });
+    let parsed = Vec::from_iter(examples().map(|(purpose, line)| Example {
+        purpose,
+        line,
+        arguments: arguments(line),
+    }));
+    let first =
+        TOP_LEVEL.iter().filter_map(|name| parsed.iter().find(|example| example.arguments[0] == *name));
+    with_examples(distribute(program, 0, &Vec::from_iter(&parsed)), &Vec::from_iter(first))
+}
+
+/// Passes the examples of `command`, which is invoked by `depth` words, on to its subcommands.
+fn distribute(command: Command, depth: usize, examples: &[&Example]) -> Command {
+    command.mut_subcommands(|subcommand| {
+        let mut own = examples.to_vec();
+        own.retain(|example| example.arguments.get(depth) == Some(&subcommand.get_name()));
+        with_examples(distribute(subcommand, depth + 1, &own), &own)
+    })
+}
+
+fn with_examples(command: Command, own: &[&Example]) -> Command {
     if own.is_empty() {
         return command;
     }
     let style = command.get_styles().get_header();
-    let listed: Vec<String> = own.iter().map(|(purpose, line)| format!("  # {purpose}\n  {line}")).collect();
+    let listed: Vec<String> =
+        own.iter().map(|Example { purpose, line, .. }| format!("  # {purpose}\n  {line}")).collect();
     let rest = command.get_after_help().map(|rest| format!("\n\n{rest}")).unwrap_or_default();
     let help = format!("{style}Examples:{style:#}\n{}{rest}", listed.join("\n\n"));
     command.after_help(help)

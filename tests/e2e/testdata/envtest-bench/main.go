@@ -14,13 +14,15 @@ import (
 	"strings"
 	"time"
 
+	"github.com/go-logr/logr"
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/client-go/kubernetes"
 	"sigs.k8s.io/controller-runtime/pkg/envtest"
+	ctrllog "sigs.k8s.io/controller-runtime/pkg/log"
 )
 
-var rows = []string{"`Start`, ms", "resident memory, MiB", "of that anonymous, MiB", "`Stop`, ms"}
+var rows = []string{"`Start`, ms", "RSS, MiB", "PSS, MiB", "anonymous, MiB", "`Stop`, ms"}
 
 func check(err error) {
 	if err != nil {
@@ -33,13 +35,14 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// childrenMiB sums a field of /proc/PID/status over the children of this process.
+// childrenMiB sums a field of /proc/PID/smaps_rollup over the children of this process.
 func childrenMiB(field string) (sum float64) {
 	for _, path := range must(filepath.Glob("/proc/[0-9]*/status")) {
 		// Another process may have ended since.
 		status, _ := os.ReadFile(path)
 		if strings.Contains(string(status), fmt.Sprintf("\nPPid:\t%d\n", os.Getpid())) {
-			_, rest, _ := strings.Cut(string(status), field+":")
+			rollup := must(os.ReadFile(filepath.Join(filepath.Dir(path), "smaps_rollup")))
+			_, rest, _ := strings.Cut(string(rollup), "\n"+field+":")
 			sum += must(strconv.ParseFloat(strings.Fields(rest)[0], 64)) / 1024
 		}
 	}
@@ -61,11 +64,12 @@ func measure(assets string) []float64 {
 		object := &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{GenerateName: "bench-"}}
 		must(client.CoreV1().ConfigMaps("default").Create(context.Background(), object, metav1.CreateOptions{}))
 	}
-	resident, anonymous := childrenMiB("VmRSS"), childrenMiB("RssAnon")
+	// RSS counts the pages that two processes share twice, and PSS once.
+	rss, pss, anonymous := childrenMiB("Rss"), childrenMiB("Pss"), childrenMiB("Anonymous")
 
 	began = time.Now()
 	check(env.Stop())
-	return []float64{start.Seconds() * 1000, resident, anonymous, time.Since(began).Seconds() * 1000}
+	return []float64{start.Seconds() * 1000, rss, pss, anonymous, time.Since(began).Seconds() * 1000}
 }
 
 func summarize(runs [][]float64, row int) (median float64, cell string) {
@@ -82,6 +86,7 @@ func main() {
 	if len(os.Args) != 4 {
 		log.Fatal("usage: envtest-bench RUNS UPSTREAM_ASSETS XEBEC_ASSETS")
 	}
+	ctrllog.SetLogger(logr.Discard())
 	var upstream, xebec [][]float64
 	for range must(strconv.Atoi(os.Args[1])) {
 		upstream = append(upstream, measure(os.Args[2]))
