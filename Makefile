@@ -35,7 +35,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -51,7 +51,7 @@ build:
 	cargo build --profile $(PROFILE) --locked -p xebec
 
 # The fully optimized binary, which packages contain and benchmarks measure unless PROFILE is on the command line.
-release package bench-etcd bench-cross-check bench-outages bench-scale bench-upstream: PROFILE = release
+release package bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream: PROFILE = release
 release: build
 
 # Builds a .deb, an .rpm, a tarball, an OCI image and their checksums in target/package/, for each architecture.
@@ -118,6 +118,10 @@ api-diff: build
 	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd
 	/usr/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
 	  --dir $(CARGO_TARGET_DIR)/api-diff $(if $(SEED),--seed $(SEED))
+
+# Measures start time and memory under envtest, beside kube-apiserver and etcd. UPSTREAM_ASSETS names prebuilt ones.
+bench-envtest: build
+	tests/e2e/scripts/envtest $(XEBEC) $(CARGO_TARGET_DIR) bench
 
 # Benchmarks the store against etcd 3.7, or ETCD_BIN. BENCH_FLAGS=--full runs every workload.
 bench-etcd: build
