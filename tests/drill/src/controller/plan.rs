@@ -314,6 +314,11 @@ impl Planner<'_> {
         faults
     }
 
+    /// Returns the last writing step before a request. Whether a `wait` has begun by then is a matter of timing.
+    fn cause(&self, request: &Request) -> usize {
+        self.writing_steps.iter().copied().rfind(|step| *step <= request.step).unwrap_or(0)
+    }
+
     fn choose(&self, nemesis: Nemesis, verb: &str, resource: &str, random: &mut StdRng) -> Option<Fault> {
         let requests = self.trace.requests.iter().filter(|request| request.target.resource == resource);
         let hits: Vec<&Request> = requests.clone().filter(|request| request.verb == verb).collect();
@@ -333,7 +338,7 @@ impl Planner<'_> {
                 let write = requests
                     .filter(|request| !is_input && request.is_write() && request.step > 0)
                     .choose(random);
-                fault.step = write.map_or(any_step, |write| write.step);
+                fault.step = write.map_or(any_step, |write| self.cause(write));
                 // It takes two steps to skip a state. A compaction may hit all resources at once.
                 let is_gone = nemesis == Nemesis::Gone;
                 fault.span = random.random_range(if is_gone { 2 } else { 1 }..=STEPS_MAX);
@@ -342,11 +347,11 @@ impl Planner<'_> {
                 }
             }
             Nemesis::LostResponse | Nemesis::Error | Nemesis::Kill | Nemesis::Pause => {
-                fault.step = target.step;
+                fault.step = self.cause(target);
                 fault.verb = verb.to_owned();
                 fault.resource = resource.to_owned();
                 fault.skip =
-                    hits.iter().filter(|hit| hit.step == target.step && hit.called < target.called).count();
+                    hits.iter().filter(|hit| hit.step >= fault.step && hit.called < target.called).count();
                 if nemesis.is_lasting() {
                     fault.span = random.random_range(0..=STEPS_MAX);
                 }
@@ -356,11 +361,11 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the smaller plans to try, in rounds: each fault alone, and then all but one.
+/// Returns the smaller plans to try, in rounds: none or each fault alone, and then all but one.
 pub(super) fn reductions(faults: &[Fault]) -> Vec<Vec<Vec<Fault>>> {
     let mut rounds = Vec::new();
     if faults.len() > 1 {
-        rounds.push(faults.iter().map(|fault| vec![fault.clone()]).collect());
+        rounds.push([Vec::new()].into_iter().chain(faults.chunks(1).map(<[Fault]>::to_vec)).collect());
     }
     if faults.len() > 2 {
         rounds

@@ -1,6 +1,6 @@
 //! The processes of a run. Each is a process group, because a command may be a script or `go run`.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use component_base::process::{Child, KILL_TIMEOUT, Launch};
 use nix::sys::signal::{Signal, killpg};
-use nix::unistd::{Pid, getpgid};
+use nix::unistd::{Pid, getpgid, getpgrp};
 
 use crate::nemesis::process;
 
@@ -41,9 +41,18 @@ impl Drop for Group {
     }
 }
 
-/// Returns whether no thread in these groups runs, or waits for a CPU or the disk.
-pub(super) fn are_asleep(groups: &[Pid]) -> bool {
-    let is_member = |pid: &Pid| getpgid(Some(*pid)).is_ok_and(|group| groups.contains(&group));
+/// Returns whether no thread of a run is running, or waits for a CPU or the disk. Its steps are in this process's
+/// group, and are known by the `kubeconfig` that they were given.
+pub(super) fn are_asleep(groups: &[Pid], kubeconfig: &Path) -> bool {
+    let (own, kubeconfig) = (getpgrp(), kubeconfig.to_string_lossy());
+    let is_step = |pid: &Pid| {
+        let mut files =
+            ["cmdline", "environ"].iter().filter_map(|file| fs::read(format!("/proc/{pid}/{file}")).ok());
+        files.any(|bytes| String::from_utf8_lossy(&bytes).contains(&*kubeconfig))
+    };
+    let is_member = |pid: &Pid| {
+        getpgid(Some(*pid)).is_ok_and(|group| groups.contains(&group) || (group == own && is_step(pid)))
+    };
     process::all().filter(is_member).all(|pid| process::is_in_state(pid, &['S', 'Z']))
 }
 

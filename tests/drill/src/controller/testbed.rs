@@ -134,7 +134,7 @@ impl<'a> Testbed<'a> {
             );
             let groups: Vec<_> =
                 self.replicas.borrow().values().map(|group| group.0.pid()).chain([server.pid()]).collect();
-            if are_asleep(&groups) && self.since(from) < 2 * TICK {
+            if are_asleep(&groups, &self.control_plane.kubeconfig) && self.since(from) < 2 * TICK {
                 self.restful_ticks.borrow_mut().push(from);
             }
             let exited = self.replicas.borrow_mut().extract_if(.., |_, group| !group.0.is_running()).next();
@@ -160,7 +160,7 @@ impl<'a> Testbed<'a> {
     }
 
     /// Returns the time since `from` in which the controller could have acted: either the host was not starved, or the
-    /// controller and the control plane slept, and so asked nothing of it.
+    /// controller, the control plane and the step slept, and so asked nothing of it.
     pub(super) fn fair_time(&self, from: u64) -> Duration {
         let asleep =
             self.restful_ticks.borrow().iter().rev().take_while(|tick| **tick >= from).map(|_| TICK).sum();
