@@ -17,6 +17,8 @@ mod state;
 mod testbed;
 mod trial;
 
+use std::time::Instant;
+
 use anyhow::{Result, anyhow, bail, ensure};
 use checker::Verdict;
 use checker::controllers::{Reference, SPARES_NEWER, Trace};
@@ -41,6 +43,7 @@ pub struct Campaign {
     pub(crate) fault_free: Trial,
     /// One for each finished seed, or the reduced form of one that failed.
     pub(crate) trials: Vec<Trial>,
+    started: Instant,
     /// What was left out, injected and reduced.
     pub(crate) remarks: Vec<String>,
 }
@@ -82,6 +85,7 @@ pub fn run(options: &Options, print: &Printer) -> Result<Campaign> {
 
 async fn run_campaign(options: &Options, print: &Printer) -> Result<Campaign> {
     print(&format!("{}: two runs without faults", options.drill.name()));
+    let started = Instant::now();
     let plans = std::iter::repeat_n((options.seed, Vec::new()), 2);
     let mut fault_free: Vec<Trial> = trials(options, None, plans).try_collect().await?;
     fault_free.sort_by_key(|trial| trial.run.verdict().is_pass());
@@ -90,6 +94,7 @@ async fn run_campaign(options: &Options, print: &Printer) -> Result<Campaign> {
         verdict: first.run.verdict(),
         fault_free: first.clone(),
         trials: Vec::new(),
+        started,
         remarks: Vec::new(),
     };
     if !campaign.verdict.is_pass() {
@@ -148,12 +153,16 @@ async fn run_seeds(
         while let Some(trial) = running.try_next().await? {
             let (seed, verdict) = (trial.run.seed, trial.run.verdict());
             print(&format!("seed {seed}: {} ({})", verdict.name(), count_faults(trial.injected.iter())));
+            if let Verdict::Violation { what: reason, .. } | Verdict::Unknown { why: reason } = &verdict {
+                print(&format!("  {}", reason.lines().next().unwrap_or(reason)));
+            }
             seeds.retain(|other| *other != seed);
             if matches!(verdict, Verdict::Violation { .. }) && options.inject.is_empty() {
                 // The other seeds make room. They start again if the violation is withdrawn.
                 drop(running);
+                let after = campaign.started.elapsed().as_secs();
                 let (reduced, remark) = reduce(options, &baseline, trial).await?;
-                campaign.remark(print, format!("seed {seed}: {remark}"));
+                campaign.remark(print, format!("seed {seed}: found after {after} s, {remark}"));
                 campaign.add(reduced);
                 break;
             }
@@ -207,7 +216,7 @@ async fn reduce(options: &Options, baseline: &Baseline, mut failure: Trial) -> R
         "reproduced, but not with fewer faults".to_owned()
     } else {
         excuse_if_starved(&mut failure);
-        "not reproduced, so it depends on timing".to_owned()
+        format!("not reproduced, so it depends on timing; its verdict is {}", failure.run.verdict().name())
     };
     Ok((failure, remark))
 }

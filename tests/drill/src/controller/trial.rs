@@ -241,8 +241,7 @@ impl Runner<'_> {
     fn deadline(&self, from: u64, limit: Duration) -> Deadline {
         let from = self.undisturbed_since(from);
         let waited = self.bed.since(from);
-        let is_looping = self.bed.state().recent_writes > self.bed.proxy.writes_max;
-        if self.bed.fair_time(from) >= limit || (is_looping && waited >= limit) {
+        if self.bed.fair_time(from) >= limit {
             Deadline::Missed
         } else if waited >= limit.saturating_mul(PATIENCE) {
             Deadline::Starved
@@ -262,7 +261,11 @@ impl Runner<'_> {
         let restless = loop {
             sleep(POLL).await;
             // The clocks are read first, so that the history is at least as new as they are.
-            let deadline = self.deadline(from, *timeout);
+            let mut deadline = self.deadline(from, *timeout);
+            let is_looping = bed.state().recent_writes > bed.proxy.writes_max;
+            if is_looping && bed.since(self.undisturbed_since(from)) >= *timeout {
+                deadline = Deadline::Missed;
+            }
             let last_write = self.last_write();
             let written_at = last_write.as_ref().map_or(0, |write| write.called);
             let is_idle = bed.fair_time(self.undisturbed_since(written_at.max(from))) >= *idle;

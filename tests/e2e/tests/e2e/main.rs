@@ -8,6 +8,7 @@ mod bad_input;
 mod benchmarks;
 mod cli;
 mod containers;
+mod controller_faults;
 mod controller_process;
 mod controllers;
 mod csi;
@@ -98,6 +99,7 @@ fn main() -> ExitCode {
         Group::new(history::SCENARIOS),
         Group::new(secrets_encryption::SCENARIOS),
         Group::new(controller_process::SCENARIOS),
+        Group::new(controller_faults::SCENARIOS),
         Group::new(recover::SCENARIOS),
         Group::new(bad_input::SCENARIOS),
         Group::new(startup_errors::SCENARIOS),
@@ -112,6 +114,7 @@ fn main() -> ExitCode {
         Group::new(benchmarks::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(drill_files::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(controller_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(fencing::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
