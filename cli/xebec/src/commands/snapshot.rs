@@ -22,7 +22,7 @@ pub(crate) enum SnapshotCommand {
     Restore(Box<Restore>),
     Status(Status),
     Ls(Ls),
-    NewRecoveryKey(NewRecoveryKey),
+    NewRecoveryKey(Box<NewRecoveryKey>),
 }
 
 /// Runs `xebec snapshot`.
