@@ -2,6 +2,7 @@
 //! is `pkg/kubelet/lifecycle`. Rejection under node pressure is part of the eviction manager.
 
 pub(crate) mod fit;
+mod preemption;
 pub(crate) mod security;
 
 /// The reason and message with which a pod or a resize is rejected.
@@ -9,4 +10,11 @@ pub(crate) mod security;
 pub(crate) struct Rejection {
     pub(crate) reason: String,
     pub(crate) message: String,
+}
+
+impl Rejection {
+    /// Returns the rejection of a pod for which the node failed to provide something.
+    pub(crate) fn unexpected(message: String) -> Rejection {
+        Rejection { reason: "UnexpectedAdmissionError".to_owned(), message }
+    }
 }

@@ -53,7 +53,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // Checks and merges manifests with the schemas of the built-in kinds.
     ("ctl", &["resources", "apimachinery", "kinds", "kubeconfig", "client"]),
     // Links neither the API server nor an agent, so that it compiles in parallel with them.
-    ("cluster", &["store", "apimachinery", "auth", "admission", "registry", "client", "network", "ctl"]),
+    (
+        "cluster",
+        &["store", "apimachinery", "auth", "admission", "registry", "client", "fencing", "network", "ctl"],
+    ),
     (
         "master",
         &[
@@ -76,6 +79,27 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("worker", &["cluster", "store", "auth", "client", "kubelet", "network", "proxy"]),
     ("doctor", &["cluster", "client", "network", "problem-detector", "proxy"]),
+    // Depends on `master`, so no master can link the rollback (ADR 27).
+    (
+        "envtest",
+        &[
+            "master",
+            "cluster",
+            "ctl",
+            "store-api",
+            "store-mvcc",
+            "apimachinery",
+            "kinds",
+            "auth",
+            "admission",
+            "registry",
+            "apiserver",
+            "client",
+            "scheduler",
+            "controllers",
+            "network",
+        ],
+    ),
     ("etcdmain", &["cluster", "store"]),
     ("local", &["cluster", "store", "registry", "kubelet", "network", "problem-detector", "proxy"]),
     ("model", &["store-api", "store-env", "store-election", "fencing"]),

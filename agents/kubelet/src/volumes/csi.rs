@@ -1,5 +1,4 @@
-//! Container Storage Interface (CSI) volumes. The upstream counterparts are `pkg/volume/csi` and
-//! `pkg/kubelet/pluginmanager`.
+//! Container Storage Interface (CSI) volumes. The upstream counterpart is `pkg/volume/csi`.
 //!
 //! A driver *registers* through a socket in `plugins_registry`. A volume is *attached* to the node by the control
 //! plane, *staged* once per node, and *published* once per pod.
@@ -9,12 +8,12 @@
 //!   so the attach/detach controller does not detach it meanwhile.
 //! - A pod's `vol_data.json` exists from before the first call to the driver until the last has succeeded, so a
 //!   restarted kubelet can undo every call.
-//! - Calls for one volume never overlap.
+//! - Calls that change one volume never overlap.
 
 mod api;
 pub(crate) mod error;
 mod expand;
 pub(crate) mod mounter;
 mod node_info;
-pub(crate) mod registration;
+mod registration;
 pub(crate) mod source;
