@@ -10,13 +10,11 @@ use e2e::binary::{self, Output};
 use e2e::{Scenario, note, programs};
 use tempfile::TempDir;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "controller_faults::mistakes", run: mistakes },
-    Scenario { name: "controller_faults::missed_deletion", run: missed_deletion },
-];
+pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "controller_faults::mistakes", run: mistakes }];
 
-/// These build Go programs and assert times.
+/// These build Go programs or need an idle host.
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
+    Scenario { name: "controller_faults::missed_deletion", run: missed_deletion },
     Scenario { name: "controller_faults::guide", run: guide },
     Scenario { name: "controller_faults::bugs_are_caught", run: bugs_are_caught },
     Scenario { name: "controller_faults::correct_controller", run: correct_controller },
@@ -84,14 +82,6 @@ fn missed_deletion() -> Result<()> {
     )?;
     let [html, junit] = ["report.html", "report.xml"].map(|name| fs::read_to_string(workspace.path(name)));
     let (html, junit) = (html?, junit?);
-    // On a busy host, the step may also outlast the fault.
-    if output.code != 1
-        && (html.contains("host starved") || output.out.contains("starved"))
-        && !e2e::is_acceptance()
-    {
-        note("no verdict, because the host was starved");
-        return Ok(());
-    }
     ensure!(output.code == 1 && output.out.contains("violation: secrets/b is left over"), "{output:?}");
     ensure!(junit.contains("<failure message=\"secrets/b is left over\">"), "{junit}");
     for expected in ["410 Gone", "no response", "<b>configmaps/b</b> deleted by the workload"] {
