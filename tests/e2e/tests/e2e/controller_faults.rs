@@ -130,10 +130,11 @@ fn go_controller() -> Result<Workspace> {
 fn bugs_are_caught() -> Result<()> {
     let workspace = go_controller()?;
     for bug in ["lost-response", "error", "watch", "gone", "lag", "kill", "pause"] {
+        let steps = if matches!(bug, "error" | "pause") { "steps.yaml" } else { "scaling.yaml" };
         // With WatchList, client-go starts from a consistent read, and so cannot go back in time.
         let variable = format!("KUBE_FEATURE_WatchListClient={}", bug != "lag");
         let output = workspace
-            .jepsen(&format!("scaling.yaml --timeout 10s -- env {variable} faulty-controller -bug {bug}"))?;
+            .jepsen(&format!("{steps} --timeout 10s -- env {variable} faulty-controller -bug {bug}"))?;
         let faults: Vec<&str> = output.out.lines().filter_map(|line| line.strip_prefix("fault: ")).collect();
         ensure!(output.code == 1 && !faults.is_empty(), "{bug}: {output:?}");
         let found = output.out.rsplit_once("found after ").and_then(|(_, rest)| rest.split_once(' '));
