@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use apiserver::Limits;
@@ -14,6 +15,8 @@ use clap::Args;
 use cluster::pki::x509::Subject;
 use cluster::pki::{kubeconfig, token_keys};
 use master::Identity;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use registry::ServiceRanges;
 use tempfile::NamedTempFile;
 use time::OffsetDateTime;
@@ -21,6 +24,9 @@ use time::OffsetDateTime;
 use crate::agents::AgentArgs;
 use crate::control_plane::{self, Config, ControlPlane};
 use crate::lifetime;
+
+/// The time for an interrupted command to clean up, during which the control plane still serves.
+const COMMAND_GRACE: Duration = Duration::from_secs(10);
 
 /// Start a control plane in memory, and print the path of its kubeconfig once it is ready.
 ///
@@ -50,17 +56,16 @@ pub fn run(args: &StartArgs, out: &mut dyn Write) -> Result<ExitCode> {
         file.write_all(kubeconfig.as_bytes())?;
         let client = async {
             if let Some((program, arguments)) = args.command.split_first() {
-                return run_command(program, arguments, file.path()).await;
+                return run_command(program, arguments, file.path(), ended).await;
             }
             writeln!(out, "{}", file.path().display())?;
             out.flush()?;
-            std::future::pending().await
+            ended.await;
+            Ok(ExitCode::SUCCESS)
         };
         tokio::select! {
             code = client => code,
             error = plane.run() => Err(error),
-            // Tests that were interrupted have not passed.
-            () = ended => Ok(if args.command.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
         }
     })
 }
@@ -112,11 +117,27 @@ async fn start(agents: AgentArgs, limits: Limits) -> Result<(ControlPlane, Strin
     Ok((plane, kubeconfig))
 }
 
-/// Runs a command, and returns its status as a shell would.
-async fn run_command(program: &OsString, arguments: &[OsString], kubeconfig: &Path) -> Result<ExitCode> {
+/// Runs a command, and returns its status as a shell would. It gets SIGTERM when this process is to end.
+async fn run_command(
+    program: &OsString,
+    arguments: &[OsString],
+    kubeconfig: &Path,
+    ended: impl Future<Output = ()>,
+) -> Result<ExitCode> {
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).env("KUBECONFIG", kubeconfig).kill_on_drop(true);
-    let status = command.status().await.with_context(|| format!("failed to run {}", program.display()))?;
+    let mut child = command.spawn().with_context(|| format!("failed to run {}", program.display()))?;
+    let status = tokio::select! {
+        status = child.wait() => status?,
+        () = ended => {
+            if let Some(id) = child.id() {
+                kill(Pid::from_raw(id.cast_signed()), Signal::SIGTERM)?;
+            }
+            // Tests that were interrupted have not passed, whatever their status.
+            let _ = tokio::time::timeout(COMMAND_GRACE, child.wait()).await;
+            return Ok(ExitCode::FAILURE);
+        }
+    };
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }

@@ -160,6 +160,7 @@ async fn run_seeds(
             if matches!(verdict, Verdict::Violation { .. }) && options.inject.is_empty() {
                 // The other seeds make room. They start again if the violation is withdrawn.
                 drop(running);
+                print(&format!("  looking for fewer faults than in: {}", trial.run.replay));
                 let after = campaign.started.elapsed().as_secs();
                 let (reduced, remark) = reduce(options, &baseline, trial).await?;
                 campaign.remark(print, format!("seed {seed}: found after {after} s, {remark}"));

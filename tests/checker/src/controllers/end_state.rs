@@ -9,13 +9,14 @@ use super::trace::{Change, Event, ObjectName, Trace, find_shape, uids};
 
 /// The annotation that a harness sets and removes to cause a conflict. A controller may copy it meanwhile.
 pub const NEMESIS_ANNOTATION: &str = "xebec.io/conflict";
-/// Fields that count writes, or that the cluster assigns.
-const SKIPPED: [&str; 8] = [
-    "resourceVersion",
-    "generation",
-    "managedFields",
-    "nodePort",
-    "containerID",
+/// The ends of the paths of fields that count writes, or that the cluster assigns.
+const SKIPPED: [&str; 9] = [
+    "metadata.resourceVersion",
+    "Ref.resourceVersion",
+    "metadata.generation",
+    "metadata.managedFields",
+    "].nodePort",
+    "].containerID",
     "deployment.kubernetes.io/revision",
     "kubectl.kubernetes.io/last-applied-configuration",
     NEMESIS_ANNOTATION,
@@ -179,9 +180,10 @@ impl<'a> Mask<'a> {
     fn flatten(&self, path: &str, value: &Value, generation: &Value, emit: &mut dyn FnMut(&str, String)) {
         match value {
             Value::Null => {}
+            _ if SKIPPED.iter().any(|end| path.ends_with(end)) => {}
             Value::Object(fields) => {
                 let dot = if path.is_empty() { "" } else { "." };
-                for (key, field) in fields.iter().filter(|(key, _)| !SKIPPED.contains(&key.as_str())) {
+                for (key, field) in fields {
                     self.flatten(&format!("{path}{dot}{}", self.text(key)), field, generation, emit);
                 }
             }

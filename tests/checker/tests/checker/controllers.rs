@@ -47,6 +47,7 @@ fn any_other_difference_is_a_violation_unless_it_is_ignored() {
         assert!(found.contains(expected), "{found}");
     };
     finds("secrets/b is missing", |changes| changes[1].event = Event::Deleted);
+    finds("data.generation", |changes| changes[1].object["data"] = json!({"generation": "wrong"}));
     finds("secrets/a-*: 2 instead of 1", |changes| changes.extend(run(4).changes));
     finds("pods/b is left over", |changes| changes[1].name.resource = "pods".to_owned());
     finds("data.password is unset", |changes| changes[0].object["data"] = json!({}));
