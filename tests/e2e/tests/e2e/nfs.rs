@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use e2e::{Kubectl, Output, Scenario, eventually, programs};
 use serde_json::{Value, json};
 
-use crate::fixtures::{TIMEOUT, create_namespace, object, pod, shared, wait_for_value};
+use crate::fixtures::{TIMEOUT, create_namespace, object, pod, shared_with, wait_for_value};
 
 /// These load kernel modules and install programs, so they run only in the guest of `make cgroup-v2`.
 pub(crate) const GUEST_SCENARIOS: &[Scenario] = &[Scenario { name: "nfs::volumes", run: volumes }];
@@ -37,7 +37,7 @@ impl Drop for Server {
 }
 
 fn volumes() -> Result<()> {
-    let cluster = shared()?;
+    let cluster = shared_with(&["--masters", "1", "--workers", "1"])?;
     let image = cluster.registry()?;
     let host = image.split(':').next().unwrap_or_default();
     let kubectl = create_namespace(&cluster.kubectl()?, "nfs")?;
@@ -50,7 +50,7 @@ fn volumes() -> Result<()> {
     };
     start("reader", json!({"nfs": {"server": host, "path": "/", "readOnly": true}}))?;
     if !Path::new("/sbin/mount.nfs").exists() {
-        wait_for_message(&kubectl, "install nfs-common")?;
+        wait_for_message(&kubectl, "reader", "install nfs-common")?;
     }
 
     let export = tempfile::tempdir()?;
@@ -75,7 +75,8 @@ fn volumes() -> Result<()> {
     ])?;
     ensure!(kubectl.ok(&["exec", "reader", "--", "cat", "/data/file"])? == "kept\n");
     kubectl.run(&["exec", "reader", "--", "touch", "/data/other"])?.rejected()?;
-    wait_for_message(&kubectl, "No such file or directory")?;
+    // For a missing path, mount.nfs goes on to NFSv3 and reports why that failed.
+    wait_for_message(&kubectl, "lost", "mount failed: mount.nfs")?;
 
     // With a grace period, a pod stays until its worker has removed its volumes.
     kubectl.ok(&["delete", "pods", "--all", "--grace-period=1"])?;
@@ -83,9 +84,10 @@ fn volumes() -> Result<()> {
     Ok(())
 }
 
-fn wait_for_message(kubectl: &Kubectl, text: &str) -> Result<()> {
+fn wait_for_message(kubectl: &Kubectl, pod: &str, text: &str) -> Result<()> {
     eventually(&format!("an Event says {text:?}"), TIMEOUT, || {
-        let events = kubectl.ok(&["get", "events", "--field-selector=reason=FailedMount"])?;
+        let selector = format!("--field-selector=reason=FailedMount,involvedObject.name={pod}");
+        let events = kubectl.ok(&["get", "events", &selector])?;
         ensure!(events.contains(text), "{events}");
         Ok(())
     })
