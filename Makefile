@@ -35,7 +35,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package generate lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -61,6 +61,11 @@ package:
 	  xebec=$$(cli/xebec/packaging/cross $$architecture $(PROFILE)) && \
 	  cli/xebec/packaging/build "$$xebec" $(CARGO_TARGET_DIR)/package || exit; \
 	done
+
+# Regenerates the tables that come from Kubernetes' sources; see docs/kubernetes-upgrade.md.
+generate:
+	@.ci/packages api-diff
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream tables
 
 lint:
 	@.ci/packages build

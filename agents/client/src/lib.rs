@@ -47,7 +47,7 @@ pub use kube;
 pub use leader_election::runner::while_held;
 pub use leader_election::{HeldLease, Leader};
 pub use path_segment::path_segment;
-pub use resources::{duration, json, methods, service_limits, zero_values};
+pub use resources::{duration, json, methods, service_limits, version, zero_values};
 pub use tls::{ClientTls, Trust};
 pub use transport::{ConnectConfig, ConnectError, Connection};
 pub use workqueue::{WorkItem, Workqueue, catch_panic};

@@ -47,7 +47,7 @@ pub type DaemonSetController = WorkloadController<DaemonSets>;
 
 impl Workload for DaemonSet {
     fn may_adopt(&self, pod: &Pod) -> bool {
-        selects(self.spec.as_ref().map(|spec| &spec.selector), pod)
+        selects(Some(&self.spec.selector), pod)
     }
 }
 
@@ -137,7 +137,7 @@ pub struct View<'a> {
 /// Returns the actions that sync a DaemonSet, and updates its failed-pod backoff in `failures`.
 pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Plan {
     let set = view.set;
-    let spec = set.spec.clone().unwrap_or_default();
+    let spec = set.spec.clone();
     let Some(selector) = controller_ref::workload_selector(&spec.selector) else { return Plan::default() };
     let mut claimed = controller_ref::claim(set, &selector, view.pods.clone());
     claimed.changes.extend(controller_ref::claim(set, &selector, view.revisions.clone()).changes);
@@ -206,7 +206,7 @@ struct DaemonSetSync<'a> {
 
 impl DaemonSetSync<'_> {
     fn should_run_on(&self, node: &Node) -> (bool, bool) {
-        let template = self.view.set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
+        let template = self.view.set.spec.template.spec.as_ref();
         should_run(template.unwrap_or(&Default::default()), node)
     }
 
@@ -216,7 +216,7 @@ impl DaemonSetSync<'_> {
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
-        let min_ready = self.view.set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
+        let min_ready = self.view.set.spec.min_ready_seconds.unwrap_or(0);
         pod::is_available(pod, min_ready, self.view.now)
     }
 
@@ -298,7 +298,7 @@ impl DaemonSetSync<'_> {
     }
 
     fn rolling(&self, select: impl Fn(&Value) -> Value) -> Option<Value> {
-        let strategy = self.view.set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
+        let strategy = self.view.set.spec.update_strategy.as_ref();
         if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
             return None;
         }
@@ -358,7 +358,7 @@ impl DaemonSetSync<'_> {
 
     fn create_on(&self, node: &Node) -> Action {
         let set = self.view.set;
-        let spec = set.spec.clone().unwrap_or_default();
+        let spec = set.spec.clone();
         let mut pod = pod::from_template(set, &spec.template);
         let template = spec.template.spec.unwrap_or_default();
         let mut tolerations = template.tolerations.clone().unwrap_or_default();

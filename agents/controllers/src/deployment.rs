@@ -43,7 +43,7 @@ pub type DeploymentController = WorkloadController<Deployments>;
 
 impl Workload<ReplicaSet> for Deployment {
     fn may_adopt(&self, set: &ReplicaSet) -> bool {
-        selects(self.spec.as_ref().map(|spec| &spec.selector), set)
+        selects(Some(&self.spec.selector), set)
     }
 }
 
@@ -108,7 +108,7 @@ pub struct View<'a> {
 /// Returns the actions that sync a Deployment.
 pub fn plan(view: &View<'_>) -> Plan {
     let deployment = view.deployment;
-    let spec = deployment.spec.clone().unwrap_or_default();
+    let spec = deployment.spec.clone();
     let Some(selector) = controller_ref::workload_selector(&spec.selector) else { return Plan::default() };
     let claimed = controller_ref::claim(deployment, &selector, view.sets.clone());
     if !claimed.changes.is_empty() {
@@ -312,7 +312,7 @@ impl DeploymentSync<'_> {
 
     /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
     fn clean_up(&mut self) {
-        let limit = self.deployment.spec.as_ref().and_then(|spec| spec.revision_history_limit);
+        let limit = self.deployment.spec.revision_history_limit;
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else { return };
         let mut old: Vec<&Arc<ReplicaSet>> =
             self.sets.old.iter().filter(|set| set.metadata.deletion_timestamp.is_none()).collect();

@@ -65,16 +65,16 @@ impl DisruptionController {
             }
             ("apps", "StatefulSet") => {
                 let found = self.stateful.get(&key).filter(|found| has_owner_uid(&found.metadata.uid))?;
-                scale(found.spec.as_ref()?.replicas)
+                scale(found.spec.replicas)
             }
             ("apps", "ReplicaSet") => {
                 let found = self.sets.get(&key).filter(|found| has_owner_uid(&found.metadata.uid))?;
                 match controller_of(found.as_ref()).filter(|parent| is_kind::<Deployment>(parent)) {
-                    None => scale(found.spec.as_ref()?.replicas),
+                    None => scale(found.spec.replicas),
                     Some(parent) => {
                         let key = ObjectKey::new(namespace, parent.name.clone());
                         let deployment = self.deployments.get(&key)?;
-                        Some((parent.uid.clone(), deployment.spec.as_ref()?.replicas.unwrap_or(1)))
+                        Some((parent.uid.clone(), deployment.spec.replicas.unwrap_or(1)))
                     }
                 }
             }

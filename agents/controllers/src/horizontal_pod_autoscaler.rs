@@ -104,14 +104,14 @@ impl HorizontalPodAutoscalerController {
         let group = target.api_version.as_deref().filter(|version| !version.is_empty()).map(api_group);
         match (group, target.kind.as_str()) {
             (Some("apps") | None, "Deployment") => find(&self.deployments, &key, |found| {
-                found.spec.as_ref().map(|spec| (spec.replicas, spec.selector.clone()))
+                Some((found.spec.replicas, found.spec.selector.clone()))
             }),
-            (Some("apps") | None, "ReplicaSet") => find(&self.sets, &key, |found| {
-                found.spec.as_ref().map(|spec| (spec.replicas, spec.selector.clone()))
-            }),
-            (Some("apps") | None, "StatefulSet") => find(&self.stateful, &key, |found| {
-                found.spec.as_ref().map(|spec| (spec.replicas, spec.selector.clone()))
-            }),
+            (Some("apps") | None, "ReplicaSet") => {
+                find(&self.sets, &key, |found| Some((found.spec.replicas, found.spec.selector.clone())))
+            }
+            (Some("apps") | None, "StatefulSet") => {
+                find(&self.stateful, &key, |found| Some((found.spec.replicas, found.spec.selector.clone())))
+            }
             (Some("") | None, "ReplicationController") => find(&self.controllers, &key, |found| {
                 let spec = found.spec.as_ref()?;
                 let selector = LabelSelector { match_labels: spec.selector.clone(), match_expressions: None };
@@ -373,6 +373,7 @@ impl HpaSync<'_> {
         let since = conditions.iter().find(|c| c.type_ == type_ && c.status == status);
         let since = since.and_then(|condition| condition.last_transition_time.clone());
         let updated = HorizontalPodAutoscalerCondition {
+            observed_generation: None,
             type_: type_.to_owned(),
             status: status.to_owned(),
             reason: Some(reason.to_owned()),

@@ -41,7 +41,9 @@ pub mod root_ca_publisher;
 pub mod service_account;
 pub mod service_account_token;
 pub mod statefulset;
+pub mod storage_version_migrator;
 pub mod taint_eviction;
+pub mod trust_bundle_publisher;
 pub mod ttl_after_finished;
 pub mod volumes;
 
@@ -94,6 +96,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
     vec![
         Arc::new(service_account::ServiceAccountsController::new(informers)),
         Arc::new(root_ca_publisher::RootCaController::new(informers, root_ca_pem.clone())),
+        Arc::new(trust_bundle_publisher::TrustBundlePublisher::new(informers, root_ca_pem.clone())),
         Arc::new(service_account_token::TokensController::new(informers, root_ca_pem)),
         Arc::new(namespace::NamespaceController::new(informers)),
         Arc::new(replicaset::ReplicaSetController::new(informers)),
@@ -127,6 +130,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
             monitors.clone(),
         )),
         Arc::new(leader_lease::LeaderLeaseController::new(informers, member, has_scheduler)),
+        Arc::new(storage_version_migrator::StorageVersionMigrator::new(informers, monitors.clone())),
         Arc::new(garbage_collector::GarbageCollector::new(monitors)),
         Arc::new(pod_gc::PodGcController::new(informers)),
     ]

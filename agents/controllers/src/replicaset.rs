@@ -38,7 +38,7 @@ pub trait ReplicaKind: Workload + Serialize {
 
 impl Workload for ReplicaSet {
     fn may_adopt(&self, pod: &Pod) -> bool {
-        selects(self.spec.as_ref().map(|spec| &spec.selector), pod)
+        selects(Some(&self.spec.selector), pod)
     }
 }
 
@@ -46,7 +46,7 @@ impl ReplicaKind for ReplicaSet {
     const CONTROLLER: &'static str = "replicaset-controller";
 
     fn spec(&self) -> ReplicaSetSpec {
-        self.spec.clone().unwrap_or_default()
+        self.spec.clone()
     }
 
     fn status(&self) -> Option<ReplicaSetStatus> {
@@ -246,12 +246,12 @@ fn conditions(
     const FAILURE: &str = "ReplicaFailure";
     let mut conditions = old.unwrap_or_default();
     match failure {
-        None => conditions.retain(|condition| condition.type_ != FAILURE),
+        None => conditions.retain(|condition| condition.type_.as_deref() != Some(FAILURE)),
         // Match upstream: keep the first failure's message until an attempt succeeds.
-        Some(_) if conditions.iter().any(|condition| condition.type_ == FAILURE) => {}
+        Some(_) if conditions.iter().any(|condition| condition.type_.as_deref() == Some(FAILURE)) => {}
         Some(failure) => conditions.push(ReplicaSetCondition {
-            type_: FAILURE.to_owned(),
-            status: "True".to_owned(),
+            type_: Some(FAILURE.to_owned()),
+            status: Some("True".to_owned()),
             reason: Some(failure.reason.to_owned()),
             message: Some(failure.message.clone()),
             last_transition_time: Some(Time(now)),

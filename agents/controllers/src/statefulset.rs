@@ -175,7 +175,7 @@ fn has_revision(pod: &Pod, revision: &ControllerRevision) -> bool {
 /// Returns the actions that sync a StatefulSet.
 pub fn plan(view: &View<'_>) -> Plan {
     let set = view.set;
-    let spec = set.spec.clone().unwrap_or_default();
+    let spec = set.spec.clone();
     let Some(selector) = controller_ref::workload_selector(&spec.selector) else { return Plan::default() };
     let members = view.pods.iter().filter(|pod| ordinal_of(set, pod).is_some()).cloned().collect();
     let mut claimed = controller_ref::claim(set, &selector, members);
@@ -264,26 +264,26 @@ struct StatefulSetSync<'a> {
 
 impl StatefulSetSync<'_> {
     fn start(&self) -> i32 {
-        let ordinals = self.view.set.spec.as_ref().and_then(|spec| spec.ordinals.as_ref());
+        let ordinals = self.view.set.spec.ordinals.as_ref();
         ordinals.and_then(|ordinals| ordinals.start).unwrap_or(0)
     }
 
     fn replicas(&self) -> i32 {
-        self.view.set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
+        self.view.set.spec.replicas.unwrap_or(1)
     }
 
     fn min_ready(&self) -> i32 {
-        self.view.set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
+        self.view.set.spec.min_ready_seconds.unwrap_or(0)
     }
 
     fn is_ordered(&self) -> bool {
-        let policy = self.view.set.spec.as_ref().and_then(|spec| spec.pod_management_policy.as_deref());
+        let policy = self.view.set.spec.pod_management_policy.as_deref();
         policy != Some("Parallel")
     }
 
     /// Returns the rolling update partition, or `None` for the `OnDelete` strategy.
     fn partition(&self) -> Option<i32> {
-        let strategy = self.view.set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
+        let strategy = self.view.set.spec.update_strategy.as_ref();
         if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
             return None;
         }
@@ -370,7 +370,7 @@ impl StatefulSetSync<'_> {
 
     /// Returns `maxUnavailable`, if it is set.
     fn max_unavailable(&self) -> Option<usize> {
-        let strategy = self.view.set.spec.as_ref()?.update_strategy.as_ref()?;
+        let strategy = self.view.set.spec.update_strategy.as_ref()?;
         let max = strategy.rolling_update.as_ref()?.max_unavailable.as_ref()?;
         let max = count(max, self.replicas(), Round::Down).unwrap_or(1);
         usize::try_from(max.max(1)).ok()
@@ -419,12 +419,7 @@ impl StatefulSetSync<'_> {
     }
 
     fn claim_templates(&self) -> &[PersistentVolumeClaim] {
-        self.view
-            .set
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.volume_claim_templates.as_deref())
-            .unwrap_or_default()
+        self.view.set.spec.volume_claim_templates.as_deref().unwrap_or_default()
     }
 
     fn claim_name(&self, template: &PersistentVolumeClaim, ordinal: i32) -> String {
@@ -434,8 +429,7 @@ impl StatefulSetSync<'_> {
 
     /// Returns whether the `whenDeleted` and `whenScaled` retention policies are `Delete`.
     fn retention(&self) -> (bool, bool) {
-        let spec = self.view.set.spec.as_ref();
-        let policy = spec.and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
+        let policy = self.view.set.spec.persistent_volume_claim_retention_policy.as_ref();
         let when_deleted = policy.and_then(|policy| policy.when_deleted.as_deref());
         let when_scaled = policy.and_then(|policy| policy.when_scaled.as_deref());
         (when_deleted == Some("Delete"), when_scaled == Some("Delete"))
@@ -456,8 +450,7 @@ impl StatefulSetSync<'_> {
     fn missing_claims(&self, ordinal: i32) -> impl Iterator<Item = Action> {
         let set = self.view.set;
         let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
-        let labels =
-            set.spec.as_ref().and_then(|spec| spec.selector.match_labels.clone()).unwrap_or_default();
+        let labels = set.spec.selector.match_labels.clone().unwrap_or_default();
         self.claim_templates().iter().filter_map(move |template| {
             let name = self.claim_name(template, ordinal);
             if self.view.claims.contains_key(&name) {
@@ -500,7 +493,7 @@ impl StatefulSetSync<'_> {
     fn create(&self, ordinal: i32) -> Action {
         let set = self.view.set;
         let revision = self.revision_for(ordinal);
-        let own: PodTemplateSpec = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
+        let own: PodTemplateSpec = set.spec.template.clone();
         let mut pod = pod::from_template(set, &template_of(revision).unwrap_or(own));
         let name = format!("{}-{ordinal}", set.metadata.name.as_deref().unwrap_or_default());
         let meta = &mut pod["metadata"];
@@ -510,7 +503,7 @@ impl StatefulSetSync<'_> {
         meta["labels"]["apps.kubernetes.io/pod-index"] = json!(ordinal.to_string());
         meta["labels"][REVISION_HASH] = json!(label_of(revision));
         pod["spec"]["hostname"] = json!(name);
-        pod["spec"]["subdomain"] = json!(set.spec.as_ref().and_then(|spec| spec.service_name.clone()));
+        pod["spec"]["subdomain"] = json!(set.spec.service_name.clone());
         let templates = self.claim_templates();
         if !templates.is_empty() {
             let mut volumes = pod["spec"]["volumes"].as_array().cloned().unwrap_or_default();

@@ -13,6 +13,8 @@ pub(crate) mod local_path;
 pub(crate) mod manager;
 pub(crate) mod nested;
 mod nfs;
+mod pod_certificate;
 pub(crate) mod sub_path;
 mod token;
+mod trust_bundle;
 pub(crate) mod usage;

@@ -1,4 +1,4 @@
-//! The signer permission check shared by the CertificateSigningRequest (CSR) plugins.
+//! The signer permission check shared by the plugins of `certificates.k8s.io`.
 
 use apimachinery::ApiError;
 use apimachinery::status::quote;
@@ -11,7 +11,7 @@ use crate::request::AdmissionRequest;
 pub(crate) const GROUP: &str = "certificates.k8s.io";
 pub(crate) const RESOURCE: &str = "certificatesigningrequests";
 
-/// Checks that the user may perform `verb` on the stored CSR's signer, or on all signers of its domain.
+/// Checks that the user may perform `verb` on the stored CSR's signer.
 pub(crate) fn authorize_signer(
     request: &AdmissionRequest,
     verb: &str,
@@ -19,15 +19,19 @@ pub(crate) fn authorize_signer(
 ) -> Result<(), ApiError> {
     let Some(old) = &request.old_object else { return Ok(()) };
     let signer = text(&old["spec"]["signerName"]);
-    let wildcard = format!("{}/*", signer.split('/').next().unwrap_or_default());
-    let is_allowed = |name: &str| {
-        let target =
-            ResourceTarget { group: GROUP, version: "*", resource: "signers", name, ..Default::default() };
-        authorize(&Attributes { user: &request.user, verb, target: Target::Resource(target) }).allowed()
-    };
-    if is_allowed(signer) || is_allowed(&wildcard) {
+    if may(request, verb, signer, authorize) {
         return Ok(());
     }
     let message = format!("user not permitted to {verb} requests with signerName {}", quote(signer));
     Err(request.forbidden(message))
+}
+
+/// Returns whether the user may perform `verb` on `signer`, or on all signers of its domain.
+pub(crate) fn may(request: &AdmissionRequest, verb: &str, signer: &str, authorize: &Authorize<'_>) -> bool {
+    let wildcard = format!("{}/*", signer.split('/').next().unwrap_or_default());
+    [signer, &wildcard].into_iter().any(|name| {
+        let target =
+            ResourceTarget { group: GROUP, version: "*", resource: "signers", name, ..Default::default() };
+        authorize(&Attributes { user: &request.user, verb, target: Target::Resource(target) }).allowed()
+    })
 }

@@ -4,6 +4,7 @@ mod certificate_approval;
 mod certificate_signing;
 mod certificate_subject_restriction;
 pub(crate) mod cluster_addresses;
+mod cluster_trust_bundle_attest;
 mod default_ingress_class;
 mod default_storage_class;
 pub(crate) mod default_toleration_seconds;
@@ -11,6 +12,7 @@ mod limit_ranger;
 mod namespace_lifecycle;
 pub(crate) mod node_restriction;
 mod persistent_volume_claim_resize;
+mod pod_certificate_signing;
 pub(crate) mod pod_security;
 mod pod_topology_labels;
 pub(crate) mod priority;
@@ -43,6 +45,8 @@ pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
         Arc::new(runtime_class::RuntimeClass),
         Arc::new(certificate_approval::CertificateApproval),
         Arc::new(certificate_signing::CertificateSigning),
+        Arc::new(pod_certificate_signing::PodCertificateSigning),
+        Arc::new(cluster_trust_bundle_attest::ClusterTrustBundleAttest),
         Arc::new(certificate_subject_restriction::CertificateSubjectRestriction),
         Arc::new(resource_quota::ResourceQuota),
     ]

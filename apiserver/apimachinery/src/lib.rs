@@ -6,7 +6,7 @@
 //! - An object is a [`serde_json::Value`] with sorted maps, so serializing it yields canonical bytes
 //!   ([`object::canonical_bytes`]).
 //! - Every function is deterministic: the same arguments give the same result on every member.
-//! - User-visible messages match those of Kubernetes 1.36.
+//! - User-visible messages match those of Kubernetes.
 //! - Work is bounded by the size of the input. A patch that could grow an object without bound is rejected.
 //!
 //! The crate has no I/O, async code, clock, randomness or HTTP types, and no knowledge of specific kinds.

@@ -1,13 +1,12 @@
 //! The version that the server reports. The upstream counterpart is `k8s.io/component-base/version`.
 
+use resources::version::KUBERNETES_MINOR;
 use serde_json::{Value, json};
-
-/// Major and minor version of the Kubernetes API that is served.
-const KUBERNETES_VERSION: (&str, &str) = ("1", "36");
 
 /// Returns the document of `/version`.
 pub(crate) fn info() -> Value {
-    let (major, minor) = KUBERNETES_VERSION;
+    let major = "1";
+    let minor = KUBERNETES_MINOR.to_string();
     json!({
         "major": major,
         "minor": minor,

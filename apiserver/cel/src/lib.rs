@@ -1,4 +1,4 @@
-//! The Common Expression Language as Kubernetes 1.36 uses it. The upstream counterparts are cel-go and
+//! The Common Expression Language as Kubernetes uses it. The upstream counterparts are cel-go and
 //! `k8s.io/apiserver/pkg/cel`.
 //!
 //! An [`Env`] declares variables. [`Env::compile`] parses an expression, checks its types and estimates its cost.

@@ -1,4 +1,4 @@
-//! The built-in kinds: those enabled by default in Kubernetes 1.36.
+//! The built-in kinds: those that Kubernetes enables by default.
 //!
 //! Names, verbs and subresources come from upstream's discovery documents (`facts/resources.txt`). Schemas
 //! come from k8s-openapi, and behavior from the module of each API group.
@@ -13,10 +13,11 @@ use crate::builtin_kind::BuiltinKind;
 use crate::kind::builder::KindBuilder;
 use crate::kind::{Kind, ScalePaths, Scope, Subresource};
 use crate::schema::{self, BODIES, OpenApiSource};
+use crate::unsupported_fields::UnsupportedFields;
 use crate::{
     admissionregistration, apiextensions, apiregistration, apps, authentication, authorization, autoscaling,
     batch, certificates, coordination, core, discovery, events, flowcontrol, networking, node, policy, rbac,
-    resource, scheduling, storage,
+    resource, scheduling, storage, storagemigration,
 };
 
 const GROUPS: &[&[BuiltinKind]] = &[
@@ -41,6 +42,7 @@ const GROUPS: &[&[BuiltinKind]] = &[
     resource::KINDS,
     scheduling::KINDS,
     storage::KINDS,
+    storagemigration::KINDS,
 ];
 
 /// Returns the built-in kinds in discovery order, and the schemas of request bodies that are not resources.
@@ -57,6 +59,7 @@ pub(crate) fn load() -> (Vec<Kind>, HashMap<GroupVersionKind, OwnedSchema>) {
             let entry =
                 entries.get(&kind.gvk).expect("invariant: every resource is listed by its API group module");
             kind.schema = schemas.remove(&kind.gvk).expect("invariant: every listed type has a schema");
+            kind.unsupported_fields = UnsupportedFields::of(kind.schema());
             kind.openapi = OpenApiSource::Builtin(entry.api_type);
             (entry.configure)(KindBuilder(kind)).build()
         })

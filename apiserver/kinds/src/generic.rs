@@ -4,7 +4,6 @@
 
 pub(crate) mod conditions;
 pub(crate) mod defaults;
-pub(crate) mod disabled_fields;
 pub(crate) mod object_meta;
 pub(crate) mod prepare;
 pub(crate) mod required;

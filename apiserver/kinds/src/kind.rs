@@ -20,12 +20,12 @@ use serde_json::Value;
 
 use crate::conversion::{Conversion, ConversionError, Direction};
 use crate::custom_resource::Definition;
-use crate::generic::disabled_fields::DisabledField;
 use crate::name_rule::NameRule;
 use crate::schema::OpenApiSource;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
+use crate::unsupported_fields::UnsupportedFields;
 
 /// One version of an API resource: its names, schema, storage settings and strategy.
 #[derive(Clone)]
@@ -82,7 +82,7 @@ pub struct Kind {
     /// Upstream's Go type; `None` for a custom resource.
     pub(crate) go_type: Option<GoType>,
 
-    pub(crate) disabled_fields: Vec<DisabledField>,
+    pub(crate) unsupported_fields: UnsupportedFields,
     /// Whether a finalizer may be any qualified name, even one without a domain.
     pub(crate) plain_finalizers: bool,
     pub(crate) schema: OwnedSchema,

@@ -47,6 +47,7 @@ mod schema;
 mod selectable_field;
 mod strategy;
 pub mod table;
+mod unsupported_fields;
 mod webhook_client_config;
 
 // The built-in API groups.
@@ -71,6 +72,7 @@ mod rbac;
 mod resource;
 mod scheduling;
 mod storage;
+mod storagemigration;
 
 pub use admissionregistration::policy_expressions::{Expression, ExpressionError, PolicyExpressions};
 pub use catalog::{Catalog, CatalogError, SharedCatalog, version_priority};
@@ -84,3 +86,4 @@ pub use name_rule::NameRule;
 pub use schema::add_standard_fields;
 pub use selectable_field::SelectableField;
 pub use strategy::{PlainStrategy, Strategy};
+pub use unsupported_fields::unsupported_fields;

@@ -9,6 +9,7 @@
 //! [`zero_values`] defines the stored form of built-in objects, which both sides compare.
 //! [`service_limits`] defines what the proxy ignores and the API server warns about.
 //! [`duration`] parses Go's durations, wherever the API, a flag or a configuration file has one.
+//! [`version`] names the Kubernetes release that all components report.
 //! [`methods`] defines the HTTP methods of subresources, for the API server and the kubelet.
 //!
 //! Every function is pure; the current time is passed in.
@@ -35,6 +36,7 @@ pub mod qos;
 pub mod quantity;
 pub mod quota;
 pub mod service_limits;
+pub mod version;
 pub mod view;
 pub mod zero_values;
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use resources::version::KUBERNETES_MINOR;
 use serde_json::Value;
 
 use crate::api::{Api, JSON, text, with_query};
@@ -11,8 +12,6 @@ use crate::discovery::Discovery;
 use crate::kubeconfig::ConnectionArgs;
 use crate::{error, terminal};
 
-/// The Kubernetes minor version whose schemas this client contains.
-pub(crate) const KUBERNETES_MINOR: u64 = 36;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The state of one command.
@@ -104,10 +103,12 @@ mod tests {
 
     #[test]
     fn skew_of_more_than_one_minor_version_is_reported() {
-        for server in ["v1.36.0+xebec.0.3.9", "v1.35.2", "v1.37.0+xebec.0.2.0", ""] {
-            assert_eq!(skew_warning("0.3.0", server), None);
+        let older = |by: u64, build: &str| format!("v1.{}.0{build}", KUBERNETES_MINOR - by);
+        for server in [older(0, "+xebec.0.3.9"), older(1, ""), older(0, "+xebec.0.2.0"), String::new()] {
+            assert_eq!(skew_warning("0.3.0", &server), None);
         }
-        for (server, expected) in [("v1.34.1+k3s1", "server (1.34)"), ("v1.36.0+xebec.0.1.0", "client (0.3)")]
+        for (server, expected) in
+            [(&older(2, "+k3s1"), "server (1."), (&older(0, "+xebec.0.1.0"), "client (0.3)")]
         {
             assert!(
                 skew_warning("0.3.0", server).is_some_and(|warning| warning.contains(expected)),

@@ -49,8 +49,7 @@ impl ReplicaSets {
     pub fn of(deployment: &Deployment, mut owned: Vec<Arc<ReplicaSet>>) -> ReplicaSets {
         owned.sort_by_key(|set| (set.metadata.creation_timestamp.clone(), set.metadata.name.clone()));
         // If several match the template, pick the oldest so that the choice is deterministic.
-        let wanted = deployment.spec.as_ref().map(|spec| &spec.template);
-        let position = owned.iter().position(|set| wanted.is_some_and(|wanted| has_template(set, wanted)));
+        let position = owned.iter().position(|set| has_template(set, &deployment.spec.template));
         let new = position.map(|position| owned.remove(position));
         ReplicaSets { new, old: owned }
     }
@@ -68,7 +67,7 @@ impl ReplicaSets {
 
 /// Returns `spec.replicas`.
 pub fn replicas(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
+    set.spec.replicas.unwrap_or(1)
 }
 
 /// Returns `status.availableReplicas`.
@@ -91,7 +90,7 @@ pub fn has_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
         meta.creation_timestamp = None;
         template
     };
-    let own = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+    let own = set.spec.template.as_ref();
     own.is_some_and(|own| same_template(&without_hash(own), &without_hash(template)))
 }
 
@@ -121,8 +120,8 @@ pub fn sync_new_set(deployment: &Deployment, set: &ReplicaSet, sets: &ReplicaSet
             annotations.insert(REVISION_HISTORY.to_owned(), append_history(&history, current));
         }
     }
-    let min_ready = deployment.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
-    let has_min_ready = set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0) == min_ready;
+    let min_ready = deployment.spec.min_ready_seconds.unwrap_or(0);
+    let has_min_ready = set.spec.min_ready_seconds.unwrap_or(0) == min_ready;
     if annotations == old && has_min_ready {
         return None;
     }
@@ -175,7 +174,7 @@ pub struct NewSet {
 
 /// Builds the ReplicaSet for the Deployment's current template.
 pub fn new_set(deployment: &Deployment, sets: &ReplicaSets, replicas: i32) -> NewSet {
-    let spec = deployment.spec.clone().unwrap_or_default();
+    let spec = deployment.spec.clone();
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count);
     let hash = template_hash(&spec.template, collisions);
     let mut template = spec.template;

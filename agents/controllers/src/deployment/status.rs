@@ -34,13 +34,13 @@ pub struct ConditionUpdate {
 
 /// Returns the condition of the given type.
 pub fn condition<'a>(conditions: &'a [DeploymentCondition], type_: &str) -> Option<&'a DeploymentCondition> {
-    conditions.iter().find(|condition| condition.type_ == type_)
+    conditions.iter().find(|condition| condition.type_.as_deref() == Some(type_))
 }
 
 /// Sets a condition, unless its status and reason are unchanged.
 pub fn set(conditions: &mut Vec<DeploymentCondition>, type_: &str, update: ConditionUpdate, now: Timestamp) {
     let before = condition(conditions, type_);
-    let same_status = before.filter(|before| before.status == update.status);
+    let same_status = before.filter(|before| before.status.as_deref() == Some(update.status));
     if same_status.is_some_and(|before| before.reason.as_deref() == Some(update.reason)) {
         return;
     }
@@ -55,10 +55,10 @@ fn replace(
     since: Time,
     now: Timestamp,
 ) {
-    conditions.retain(|condition| condition.type_ != type_);
+    conditions.retain(|condition| condition.type_.as_deref() != Some(type_));
     conditions.push(DeploymentCondition {
-        type_: type_.to_owned(),
-        status: update.status.to_owned(),
+        type_: Some(type_.to_owned()),
+        status: Some(update.status.to_owned()),
         reason: Some(update.reason.to_owned()),
         message: Some(update.message),
         last_transition_time: Some(since),
@@ -68,7 +68,7 @@ fn replace(
 
 /// Returns the progress deadline in seconds, or `None` if it is disabled.
 pub fn deadline(deployment: &Deployment) -> Option<i64> {
-    let seconds = deployment.spec.as_ref().and_then(|spec| spec.progress_deadline_seconds);
+    let seconds = deployment.spec.progress_deadline_seconds;
     seconds.filter(|seconds| *seconds != NO_DEADLINE).map(i64::from)
 }
 
@@ -126,7 +126,7 @@ pub fn calculate_rollout(
     let was_complete = status.replicas == status.updated_replicas
         && current.as_ref().is_some_and(|current| current.reason.as_deref() == Some(COMPLETE));
     match deadline(deployment) {
-        None => conditions.retain(|condition| condition.type_ != PROGRESSING),
+        None => conditions.retain(|condition| condition.type_.as_deref() != Some(PROGRESSING)),
         Some(_) if was_complete => {}
         Some(deadline) => {
             let subject = match &sets.new {
@@ -145,7 +145,7 @@ pub fn calculate_rollout(
                 let message = format!("{subject} is progressing.");
                 let update = ConditionUpdate { status: "True", reason: "ReplicaSetUpdated", message };
                 let since = current
-                    .filter(|current| current.status == "True")
+                    .filter(|current| current.status.as_deref() == Some("True"))
                     .and_then(|current| current.last_transition_time);
                 replace(&mut conditions, PROGRESSING, update, since.unwrap_or(Time(now)), now);
             } else if has_timed_out(current.as_ref(), deadline, now) {
@@ -210,18 +210,18 @@ pub fn deadline_check_after(
 fn copy_failure(sets: &ReplicaSets, conditions: &mut Vec<DeploymentCondition>, now: Timestamp) {
     let failure = sets.new.iter().chain(&sets.old).find_map(|set| {
         let conditions = set.status.as_ref()?.conditions.as_deref()?;
-        conditions.iter().find(|condition| condition.type_ == REPLICA_FAILURE)
+        conditions.iter().find(|condition| condition.type_.as_deref() == Some(REPLICA_FAILURE))
     });
     let Some(failure) = failure else {
-        conditions.retain(|condition| condition.type_ != REPLICA_FAILURE);
+        conditions.retain(|condition| condition.type_.as_deref() != Some(REPLICA_FAILURE));
         return;
     };
     let same = condition(conditions, REPLICA_FAILURE)
         .is_some_and(|before| before.status == failure.status && before.reason == failure.reason);
     if !same {
-        conditions.retain(|condition| condition.type_ != REPLICA_FAILURE);
+        conditions.retain(|condition| condition.type_.as_deref() != Some(REPLICA_FAILURE));
         conditions.push(DeploymentCondition {
-            type_: REPLICA_FAILURE.to_owned(),
+            type_: Some(REPLICA_FAILURE.to_owned()),
             status: failure.status.clone(),
             reason: failure.reason.clone(),
             message: failure.message.clone(),

@@ -7,18 +7,18 @@ use crate::util::int_or_percent::{Round, count};
 
 /// Returns `spec.replicas`.
 pub fn desired(deployment: &Deployment) -> i32 {
-    deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
+    deployment.spec.replicas.unwrap_or(1)
 }
 
 /// Returns whether the strategy is `RollingUpdate`.
 pub fn is_rolling(deployment: &Deployment) -> bool {
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("Recreate")
 }
 
 /// Resolves `maxSurge` and `maxUnavailable`. They are never both zero, which would block the rollout.
 fn fenceposts(deployment: &Deployment) -> (i32, i32) {
-    let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
+    let strategy = deployment.spec.strategy.as_ref();
     let rolling: RollingUpdateDeployment =
         strategy.and_then(|strategy| strategy.rolling_update.clone()).unwrap_or_default();
     let quarter = || IntOrString::String("25%".to_owned());

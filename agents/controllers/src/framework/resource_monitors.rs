@@ -106,6 +106,11 @@ impl ResourceMonitors {
         self.state.lock().last_completed >= round
     }
 
+    /// Returns whether discovery has succeeded since this process started.
+    pub fn has_completed_a_round(&self) -> bool {
+        self.has_completed(Round(1))
+    }
+
     /// Returns whether the last round failed for any group.
     pub fn has_failures(&self) -> bool {
         !self.state.lock().failures.is_empty()

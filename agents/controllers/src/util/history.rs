@@ -43,7 +43,7 @@ pub fn hash_of(revision: &ControllerRevision) -> String {
 
 /// Returns the pod template stored in a revision.
 pub fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
-    let mut template = revision.data.as_ref()?.0.get("spec")?.get("template")?.clone();
+    let mut template = revision.data.0.get("spec")?.get("template")?.clone();
     template.as_object_mut()?.remove("$patch");
     // Decoding from text shares the informers' instantiation of the large `PodSpec` deserializer, whereas
     // `from_value` would compile a second copy.
@@ -63,13 +63,13 @@ pub fn current<O: Resource<DynamicType = ()>>(
         in_namespace.iter().filter(|revision| is_controlled_by(revision.as_ref(), &uid)).cloned().collect();
     own.sort_by_key(|revision| (revision.revision, revision.metadata.name.clone()));
     let data = snapshot(template);
-    let newest = own.last().map_or(0, |revision| revision.revision);
+    let newest = own.last().and_then(|revision| revision.revision).unwrap_or(0);
     let equal = own
         .iter()
         .rposition(|revision| template_of(revision).is_some_and(|own| same_template(&own, template)));
     if let Some(position) = equal {
         let revision = own.remove(position);
-        if revision.revision == newest {
+        if revision.revision == Some(newest) {
             return Current::Known { revision, older: own };
         }
         // A rollback renumbers the old revision to make it the newest.

@@ -20,8 +20,6 @@ use crate::eviction::thresholds::Pressure;
 use crate::node::machine::{MachineInfo, NodeResources, Reserved};
 use crate::node::routes::LINK_ANNOTATION;
 
-/// The Kubernetes version that the kubelet reports.
-const VERSION: &str = "v1.36.0";
 /// Maximum number of images in the status, largest first, as upstream.
 const IMAGES_MAX: usize = 50;
 
@@ -123,7 +121,7 @@ pub(crate) fn status(
             container_runtime_version: machine.runtime.clone(),
             kernel_version: machine.kernel.clone(),
             kube_proxy_version: String::new(),
-            kubelet_version: VERSION.to_owned(),
+            kubelet_version: format!("v1.{}.0", client::version::KUBERNETES_MINOR),
             machine_id: machine.machine_id.clone(),
             operating_system: "linux".to_owned(),
             os_image: machine.os_image.clone(),

@@ -55,7 +55,7 @@ impl Action {
             let command = expand_all(exec.command.as_deref(), &variables, &mut budget);
             Ok(Action::Exec { command: command.map_err(|error| Unknown(error.to_string()))? })
         } else if let Some(get) = &probe.http_get {
-            http(get, container, ip, "kube-probe/1.36")
+            http(get, container, ip, "kube-probe")
         } else if let Some(tcp) = &probe.tcp_socket {
             let host = tcp.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| ip.to_owned());
             Ok(Action::Tcp { host, port: port(&tcp.port, container)? })
@@ -77,7 +77,7 @@ impl Action {
         if let Some(exec) = &hook.exec {
             Ok(Action::Exec { command: exec.command.clone().unwrap_or_default() })
         } else if let Some(get) = &hook.http_get {
-            http(get, container, ip, "kube-lifecycle/1.36")
+            http(get, container, ip, "kube-lifecycle")
         } else if let Some(sleep) = &hook.sleep {
             Ok(Action::Sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))))
         } else {
@@ -225,7 +225,7 @@ fn http(get: &HTTPGetAction, container: &Container, ip: &str, agent: &str) -> Re
     let mut headers: Vec<(String, String)> =
         get.http_headers.iter().flatten().map(|header| (header.name.clone(), header.value.clone())).collect();
     if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent")) {
-        headers.push(("User-Agent".to_owned(), agent.to_owned()));
+        headers.push(("User-Agent".to_owned(), format!("{agent}/1.{}", client::version::KUBERNETES_MINOR)));
     }
     Ok(Action::Http {
         host: get.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| ip.to_owned()),

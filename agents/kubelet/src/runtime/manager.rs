@@ -190,6 +190,10 @@ impl RuntimeManager {
     /// Refreshes the contents of a pod's mounted volumes.
     pub(crate) async fn refresh_volumes(&self, pod: &Pod, ips: &[String], now: Timestamp) {
         self.volumes.refresh(&self.content(pod, ips, false, now)).await;
+        let identity = PodIdentity::of(pod);
+        if let Some(message) = self.volumes.overdue_certificate(&identity.uid) {
+            self.node.events.warning(identity.reference(None), "CertificateOverdueForRefresh", message);
+        }
     }
 
     /// Expands and republishes a pod's CSI volumes.

@@ -9,7 +9,9 @@ use crate::cri::CriError;
 use crate::pod::error::ResolveError;
 use crate::volumes::csi::error::CsiError;
 use crate::volumes::nfs::NfsError;
+use crate::volumes::pod_certificate::PodCertificateError;
 use crate::volumes::token::TokenError;
+use crate::volumes::trust_bundle::TrustBundleError;
 
 /// The failure of one of a pod's volumes.
 #[derive(Debug, thiserror::Error)]
@@ -78,6 +80,10 @@ pub(crate) enum SetUpError {
     Resolve(#[from] ResolveError),
     #[error(transparent)]
     Token(#[from] TokenError),
+    #[error(transparent)]
+    PodCertificate(#[from] PodCertificateError),
+    #[error(transparent)]
+    TrustBundle(#[from] TrustBundleError),
     #[error(transparent)]
     Csi(Box<CsiError>),
     #[error(transparent)]

@@ -16,8 +16,8 @@ use client::k8s_openapi::api::core::v1::{
     PodSpec, Volume, VolumeProjection,
 };
 use client::kube::{Api, Client};
-use client::path_segment;
 use client::volume_claims::claim_name;
+use client::{Informers, path_segment};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
@@ -37,8 +37,9 @@ use crate::volumes::csi::source::Source;
 use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
 use crate::volumes::nfs::{self, Export};
+use crate::volumes::pod_certificate::PodCertificates;
 use crate::volumes::token::TokenManager;
-use crate::volumes::{empty_dir, fs_group, sub_path};
+use crate::volumes::{empty_dir, fs_group, sub_path, trust_bundle};
 
 /// The location of a volume on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +64,9 @@ pub(crate) enum Meter {
 pub(crate) struct VolumeManager {
     root_dir: PathBuf,
     tokens: TokenManager,
+    certificates: PodCertificates,
+    /// Watches ClusterTrustBundles once a pod needs them.
+    informers: Informers,
     client: Client,
     csi: Arc<CsiVolumes>,
     /// The locations of claims and CSI volumes, by pod UID and volume name, so that container restarts need no API
@@ -97,7 +101,15 @@ impl VolumeManager {
         token_key: tokio::sync::watch::Receiver<Option<String>>,
     ) -> VolumeManager {
         let tokens = TokenManager::new(client.clone(), token_key);
-        VolumeManager { root_dir: root_dir.to_owned(), tokens, client, csi, resolved: Mutex::default() }
+        VolumeManager {
+            root_dir: root_dir.to_owned(),
+            tokens,
+            certificates: PodCertificates::new(client.clone()),
+            informers: Informers::new(client.clone()),
+            client,
+            csi,
+            resolved: Mutex::default(),
+        }
     }
 
     /// Sets up a pod's claims, CSI and NFS volumes, which can take minutes. Idempotent.
@@ -150,6 +162,11 @@ impl VolumeManager {
                 );
             }
         }
+    }
+
+    /// Returns a message if a certificate in a volume of the pod should have been renewed by now.
+    pub(crate) fn overdue_certificate(&self, uid: &str) -> Option<String> {
+        self.certificates.overdue(uid)
     }
 
     /// Returns the host locations of a pod's volumes, by name.
@@ -284,6 +301,7 @@ impl VolumeManager {
     /// Removes a pod's volumes but keeps its other files, such as termination messages.
     pub(crate) async fn release(&self, uid: &str) -> io::Result<()> {
         self.tokens.forget(uid);
+        self.certificates.forget(uid);
         self.resolved.lock().retain(|(of, _), _| of != uid);
         let sub_paths = self.sub_paths_dir(uid);
         let exports = self.pod_dir(uid).join(nfs::PLUGIN_DIR);
@@ -389,8 +407,9 @@ impl VolumeManager {
             downward(files, content, source.items.as_deref(), mode(source.default_mode))?;
             Ok(false)
         } else if let Some(source) = &volume.projected {
-            for projection in source.sources.iter().flatten() {
-                self.project(files, content, projection, mode(source.default_mode)).await?;
+            for (index, projection) in source.sources.iter().flatten().enumerate() {
+                let id = format!("{}[{index}]", volume.name);
+                self.project(files, content, id, projection, mode(source.default_mode)).await?;
             }
             Ok(true)
         } else {
@@ -402,6 +421,7 @@ impl VolumeManager {
         &self,
         files: &mut VolumeFiles,
         content: &VolumeContext<'_>,
+        id: String,
         projection: &VolumeProjection,
         mode: u32,
     ) -> Result<(), SetUpError> {
@@ -424,13 +444,37 @@ impl VolumeManager {
             let seconds = source.expiration_seconds.unwrap_or(3600);
             let token =
                 self.tokens.get(&pod, account, source.audience.as_deref(), seconds, content.now).await?.token;
-            let user = sole_user(content.pod);
-            // Restrict the token to its owner if the pod's user or group is known.
-            let mode = if user.is_some() || fs_group(content.pod).is_some() { 0o600 } else { mode };
-            files.insert(source.path.clone(), FileContent { bytes: token.into_bytes(), mode, user })?;
+            files.insert(source.path.clone(), credential_file(content.pod, token, mode))?;
+        }
+        if let Some(source) = &projection.cluster_trust_bundle {
+            let bundles = trust_bundle::select(&self.informers, source).await?;
+            files.sources.spend(bundles.iter().map(|bundle| bundle.spec.trust_bundle.len()).sum())?;
+            files.insert(
+                source.path.clone(),
+                credential_file(content.pod, trust_bundle::merge(&bundles), mode),
+            )?;
+        }
+        if let Some(source) = &projection.pod_certificate {
+            let issued = Box::pin(self.certificates.get(content.pod, id, source, content.now)).await?;
+            for (path, text) in [
+                (&source.credential_bundle_path, format!("{}{}", issued.key, issued.chain)),
+                (&source.key_path, issued.key),
+                (&source.certificate_chain_path, issued.chain),
+            ] {
+                if let Some(path) = path {
+                    files.insert(path.clone(), credential_file(content.pod, text, mode))?;
+                }
+            }
         }
         Ok(())
     }
+}
+
+/// Returns a file that is restricted to its owner if the pod's user or group is known.
+fn credential_file(pod: &Pod, text: String, mode: u32) -> FileContent {
+    let user = sole_user(pod);
+    let mode = if user.is_some() || fs_group(pod).is_some() { 0o600 } else { mode };
+    FileContent { bytes: text.into_bytes(), mode, user }
 }
 
 /// Unmounts everything below a directory, then removes it.

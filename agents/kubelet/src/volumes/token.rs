@@ -115,6 +115,7 @@ impl TokenManager {
     ) -> Result<CachedToken, TokenError> {
         let audiences = Some(&key.audience).filter(|audience| !audience.is_empty()).cloned();
         let spec = TokenRequestSpec {
+            attestations: None,
             audiences: audiences.map(|audience| vec![audience]),
             expiration_seconds: Some(key.seconds),
             bound_object_ref: Some(BoundObjectReference {

@@ -2,6 +2,8 @@
 //! the size of its claims, and to requesting certificates for itself and tokens for its own pods. The upstream
 //! counterpart is `plugin/pkg/admission/noderestriction`.
 
+mod pod_certificates;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -104,6 +106,7 @@ impl Plugin for NodeRestriction {
             ("storage.k8s.io", "csinodes", _) => csi_node(request, node),
             ("resource.k8s.io", "resourceslices", _) => resource_slice(request, node),
             (csr::GROUP, csr::RESOURCE, "") => signing_request(request, node),
+            (csr::GROUP, "podcertificaterequests", _) => pod_certificates::admit(request, node, view).await,
             _ => Ok(()),
         }
     }

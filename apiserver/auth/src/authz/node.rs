@@ -161,6 +161,7 @@ impl NodeGraph {
             {
                 deny("can only list/watch/deletecollection resourceslices with nodeName field selector")
             }
+            ("certificates.k8s.io", "podcertificaterequests") => own_certificate_requests(node, verb, target),
             ("", "nodes") => own_node(node, verb, target),
             ("", "pods") => self.pods_of_node(node, verb, target),
             _ => return None,
@@ -318,6 +319,18 @@ fn own_lease(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), 
         return deny("can only access node lease with the same name as the requesting node");
     }
     Ok(())
+}
+
+fn own_certificate_requests(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {
+    if !target.subresource.is_empty() {
+        return deny("nodes may not access the status subresource of PodCertificateRequests");
+    }
+    match verb {
+        // NodeRestriction admission checks the pod.
+        "create" => Ok(()),
+        "list" | "watch" if selects_node(target.field_selector, node) => Ok(()),
+        _ => deny("can only list/watch podcertificaterequests with nodeName field selector"),
+    }
 }
 
 fn own_csi_node(node: &str, verb: &str, target: &ResourceTarget<'_>) -> Result<(), Refusal> {

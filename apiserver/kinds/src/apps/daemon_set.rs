@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::apps::selector::validate_workload_selector;
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
+use crate::core::pod::defaults::set_pod_spec_defaults;
 use crate::core::pod::warnings::template_warnings;
 use crate::core::pod_template::{
     TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
@@ -19,11 +19,8 @@ use crate::strategy::Strategy;
 use crate::table::format::{labels, selector};
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<DaemonSet>(|kind| {
-    kind.generation(true)
-        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
-        .strategy(DaemonSetStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<DaemonSet>(|kind| kind.generation(true).strategy(DaemonSetStrategy));
 
 /// The annotation that counts the changes of the pod template.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::apps::selector::validate_workload_selector;
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
+use crate::core::pod::defaults::set_pod_spec_defaults;
 use crate::core::pod::warnings::workload_warnings;
 use crate::core::pod_template::{
     TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
@@ -20,11 +20,8 @@ use crate::strategy::Strategy;
 use crate::table::format::selector_or_empty;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Deployment>(|kind| {
-    kind.generation(true)
-        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
-        .strategy(DeploymentStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<Deployment>(|kind| kind.generation(true).strategy(DeploymentStrategy));
 
 struct DeploymentStrategy;
 

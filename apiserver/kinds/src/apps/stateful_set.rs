@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::apps::selector::validate_workload_selector;
 use crate::builtin_kind::BuiltinKind;
 use crate::core::persistent_volume_claim::{claim_spec_warnings, validate_claim_spec};
-use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
+use crate::core::pod::defaults::set_pod_spec_defaults;
 use crate::core::pod::warnings::template_warnings;
 use crate::core::pod_template::{
     TEMPLATE, containers_cell, validate_long_running_template, validate_workload_counts,
@@ -23,10 +23,7 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<StatefulSet>(|kind| {
-    kind.generation(true)
-        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
-        .name_rule(NameRule::Label)
-        .strategy(StatefulSetStrategy)
+    kind.generation(true).name_rule(NameRule::Label).strategy(StatefulSetStrategy)
 });
 
 struct StatefulSetStrategy;

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 use crate::batch::job::{index_tracking_warning, set_job_spec_defaults, validate_job_spec};
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::DISABLED_POD_FIELDS;
 use crate::core::pod::warnings::workload_warnings;
 use crate::core::pod_template::containers_cell;
 use crate::field_ref::FieldRef;
@@ -23,11 +22,8 @@ const CRON_JOB_NAME_MAX: usize = 52;
 
 const JOB_TEMPLATE: &[&str] = &["spec", "jobTemplate", "spec", "template"];
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CronJob>(|kind| {
-    kind.generation(true)
-        .disabled_fields("spec.jobTemplate.spec.template.spec", DISABLED_POD_FIELDS)
-        .strategy(CronJobStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<CronJob>(|kind| kind.generation(true).strategy(CronJobStrategy));
 
 struct CronJobStrategy;
 

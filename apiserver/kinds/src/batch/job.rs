@@ -14,7 +14,7 @@ use crate::batch::job::policies::{
     validate_pod_failure_policy, validate_pod_replacement_policy, validate_success_policy,
 };
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
+use crate::core::pod::defaults::set_pod_spec_defaults;
 use crate::core::pod::validation::validate_pod_template;
 use crate::core::pod::warnings::workload_warnings;
 use crate::core::pod_template::{
@@ -41,7 +41,6 @@ const ORPHANED_PODS_WARNING: &str = "child pods are preserved by default when jo
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Job>(|kind| {
     kind.generation(true)
-        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
         .garbage_collection(GarbageCollectionPolicy::OrphanDependents)
         .selectable_fields([SelectableField::new("status.successful")
             .with_path("status.succeeded")

@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 
 use apimachinery::status::quote;
-use apimachinery::{FieldError, FieldErrors, names};
+use apimachinery::{FieldError, FieldErrors};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::certificates::signer::signer_name;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::{restore_all_except, restore_field};
 use crate::json::{at, by_key, ensure_object, list, text};
@@ -237,25 +238,4 @@ fn count_conditions(conditions: &FieldRef<'_>, name: &str) -> usize {
 /// Returns the labels of the PEM blocks in `text`.
 fn pem_labels(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| line.trim_end().strip_prefix("-----BEGIN ")?.strip_suffix("-----"))
-}
-
-/// Validates a name such as `example.com/signer-name`.
-fn signer_name(name: &str) -> Vec<String> {
-    let Some((domain, path)) = name.split_once('/').filter(|(_, path)| !path.contains('/')) else {
-        return vec![
-            "must be a fully qualified domain and path of the form 'example.com/signer-name'".to_owned(),
-        ];
-    };
-    let first_invalid = |labels: &str, rule: fn(&str) -> Vec<String>| {
-        labels
-            .split('.')
-            .find_map(|label| Some(format!("validating label {label:?}: {}", rule(label).first()?)))
-    };
-    let is_short = !domain.contains('.');
-    let short =
-        is_short.then(|| "should be a domain with at least two segments separated by dots".to_owned());
-    [first_invalid(domain, names::dns1123_label), short, first_invalid(path, names::dns1123_subdomain)]
-        .into_iter()
-        .flatten()
-        .collect()
 }

@@ -10,11 +10,7 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Lease>(|kind| {
-    kind.create_on_update(true)
-        .unconditional_update(false)
-        .plain_finalizers()
-        .disabled_fields("spec", &["strategy", "preferredHolder"])
-        .strategy(LeaseStrategy)
+    kind.create_on_update(true).unconditional_update(false).plain_finalizers().strategy(LeaseStrategy)
 });
 
 struct LeaseStrategy;

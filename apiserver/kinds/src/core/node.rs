@@ -19,7 +19,6 @@ use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Node>(|kind| {
     kind.selectable_fields([SelectableField::new("spec.unschedulable").with_default("false")])
-        .disabled_fields("", &["spec.configSource", "status.config"])
         .strategy(NodeStrategy)
 });
 

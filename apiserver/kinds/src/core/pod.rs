@@ -4,6 +4,7 @@
 //! `pkg/registry/core/pod`.
 
 mod annotations;
+mod certificate_projections;
 mod columns;
 pub(crate) mod container;
 pub(crate) mod defaults;
@@ -32,14 +33,12 @@ use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
 use crate::core::pod::columns::pod_cells;
-use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_defaults, set_pod_spec_defaults};
+use crate::core::pod::defaults::{set_pod_defaults, set_pod_spec_defaults};
 use crate::core::pod::ephemeral_containers::{
     prepare_ephemeral_containers, validate_ephemeral_containers_update,
 };
 use crate::core::pod::resize::{prepare_resize, validate_resize};
-use crate::core::pod::status::{
-    DISABLED_STATUS_FIELDS, pod_status_warnings, prepare_pod_status, validate_pod_status_update,
-};
+use crate::core::pod::status::{pod_status_warnings, prepare_pod_status, validate_pod_status_update};
 use crate::core::pod::update::validate_pod_update;
 use crate::core::pod::validation::validate_pod;
 use crate::core::pod::warnings::pod_warnings;
@@ -54,8 +53,6 @@ use crate::table::{Column, Row};
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<Pod>(|kind| {
     kind.generation(true)
         .deletion(Deletion::Graceful)
-        .disabled_fields("spec", DISABLED_POD_FIELDS)
-        .disabled_fields("status", DISABLED_STATUS_FIELDS)
         .selectable_fields([
             SelectableField::new("spec.nodeName"),
             SelectableField::new("spec.restartPolicy"),

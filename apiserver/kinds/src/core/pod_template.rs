@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::PodTemplate;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
+use crate::core::pod::defaults::set_pod_spec_defaults;
 use crate::core::pod::validation::validate_pod_template;
 use crate::core::pod::warnings::template_warnings;
 use crate::field_ref::FieldRef;
@@ -20,9 +20,8 @@ use crate::table::{Column, Row};
 /// The path of the pod template in most workload kinds.
 pub(crate) const TEMPLATE: &[&str] = &["spec", "template"];
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<PodTemplate>(|kind| {
-    kind.generation(true).disabled_fields("template.spec", DISABLED_POD_FIELDS).strategy(PodTemplateStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<PodTemplate>(|kind| kind.generation(true).strategy(PodTemplateStrategy));
 
 struct PodTemplateStrategy;
 

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::ReplicationController;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
-use crate::core::pod::defaults::{DISABLED_POD_FIELDS, set_pod_spec_defaults};
+use crate::core::pod::defaults::set_pod_spec_defaults;
 use crate::core::pod::warnings::workload_warnings;
 use crate::core::pod_template::{
     TEMPLATE, containers_cell, default_labels_from_template, validate_long_running_template,
@@ -24,7 +24,6 @@ use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ReplicationController>(|kind| {
     kind.generation(true)
-        .disabled_fields("spec.template.spec", DISABLED_POD_FIELDS)
         .garbage_collection(GarbageCollectionPolicy::OrphanDependents)
         .selectable_fields([SelectableField::new("status.replicas").with_default("0")])
         .strategy(ReplicationControllerStrategy)

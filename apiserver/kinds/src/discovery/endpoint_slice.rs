@@ -23,11 +23,8 @@ const ADDRESSES_MAX: usize = 100;
 const HINTS_MAX: usize = 8;
 const PORTS_MAX: usize = 20_000;
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<EndpointSlice>(|kind| {
-    kind.generation(true)
-        .disabled_fields("endpoints", &["deprecatedTopology"])
-        .strategy(EndpointSliceStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<EndpointSlice>(|kind| kind.generation(true).strategy(EndpointSliceStrategy));
 
 struct EndpointSliceStrategy;
 

@@ -9,13 +9,13 @@ use apimachinery::schema::OwnedSchema;
 use serde_json::{Value, json};
 
 use crate::conversion::Conversion;
-use crate::generic::disabled_fields::DisabledField;
 use crate::kind::{Deletion, GarbageCollectionPolicy, Kind, ScalePaths, Scope, Subresource};
 use crate::lazy_schema::LazySchema;
 use crate::name_rule::NameRule;
 use crate::schema::{self, OpenApiSource};
 use crate::selectable_field::SelectableField;
 use crate::strategy::{PlainStrategy, Strategy};
+use crate::unsupported_fields::UnsupportedFields;
 
 /// A builder for [`Kind`].
 ///
@@ -51,7 +51,7 @@ impl Kind {
             protobuf: false,
             not_enforced: None,
             go_type: None,
-            disabled_fields: Vec::new(),
+            unsupported_fields: UnsupportedFields::default(),
             plain_finalizers: false,
             deprecation_warning: None,
             definition: None,
@@ -197,12 +197,6 @@ impl KindBuilder {
     /// Marks the kind as accepted but not enforced, so that writes return a warning with `consequence`.
     pub fn not_enforced(mut self, consequence: &'static str) -> Self {
         self.0.not_enforced = Some(consequence);
-        self
-    }
-
-    /// Drops the fields at the dotted `paths` below `parent`, because their features are disabled.
-    pub(crate) fn disabled_fields(mut self, parent: &'static str, paths: &[&'static str]) -> Self {
-        self.0.disabled_fields.extend(paths.iter().map(|path| DisabledField::new(parent, path)));
         self
     }
 

@@ -47,7 +47,7 @@ impl Kind {
         if self.generation {
             object::set_generation(object, 1);
         }
-        self.drop_disabled_fields(object, None);
+        self.unsupported_fields.drop_disabled(object, None);
         let Some(fields) = object.as_object_mut() else { return };
         if self.has_status() && !self.strategy.allows_status_on_create() {
             // Upstream serializes an empty status struct for built-in kinds, and no status for custom
@@ -67,7 +67,7 @@ impl Kind {
         if self.has_status() {
             restore_field(new, old, "status");
         }
-        self.drop_disabled_fields(new, Some(old));
+        self.unsupported_fields.drop_disabled(new, Some(old));
         self.strategy.prepare_for_update(new, old);
         if self.definition.is_some() {
             // Unlike in built-in kinds, an empty value differs from an absent one.
@@ -88,7 +88,7 @@ impl Kind {
     pub fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         restore_all_except(new, old, &["status", "metadata"]);
         restore_generation(new, old);
-        self.drop_disabled_fields(new, Some(old));
+        self.unsupported_fields.drop_disabled(new, Some(old));
         self.strategy.prepare_for_status_update(new, old);
     }
 
@@ -97,7 +97,7 @@ impl Kind {
         match subresource {
             "status" => self.prepare_for_status_update(new, old),
             _ => {
-                self.drop_disabled_fields(new, Some(old));
+                self.unsupported_fields.drop_disabled(new, Some(old));
                 self.strategy.prepare_for_subresource_update(subresource, new, old);
             }
         }
@@ -171,6 +171,7 @@ impl Kind {
     /// Returns the `Warning` headers for a create (`old` is `None`) or an update of the main resource.
     pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
         let mut warnings = self.strategy.warnings(new, old);
+        warnings.extend(self.unsupported_fields.warnings(new, old));
         // Whoever mistypes the value believes that the pods are protected.
         for metadata in [&new["metadata"], &new["spec"]["template"]["metadata"]] {
             if let Some(value) = metadata["labels"]["xebec.io/fencing"].as_str()
@@ -197,10 +198,6 @@ impl Kind {
             "status" => &["spec"],
             _ => &[],
         }
-    }
-
-    fn drop_disabled_fields(&self, new: &mut Value, old: Option<&Value>) {
-        self.disabled_fields.iter().for_each(|field| field.drop_from(new, old));
     }
 
     /// Returns the `Warning` header for every create, update and patch, if the kind is not enforced.

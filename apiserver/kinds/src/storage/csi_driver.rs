@@ -16,10 +16,7 @@ use crate::table::format::join_strings;
 use crate::table::{Column, Row, format};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<CSIDriver>(|kind| {
-    kind.generation(true)
-        .disabled_fields("spec", &["preventPodSchedulingIfMissing"])
-        .unconditional_update(false)
-        .strategy(CSIDriverStrategy)
+    kind.generation(true).unconditional_update(false).strategy(CSIDriverStrategy)
 });
 
 struct CSIDriverStrategy;

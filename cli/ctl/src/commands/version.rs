@@ -2,11 +2,12 @@
 
 use anyhow::Result;
 use clap::Args;
+use resources::version::KUBERNETES_MINOR;
 use serde_json::json;
 
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::{Report, indented_json};
-use crate::session::{KUBERNETES_MINOR, Session};
+use crate::session::Session;
 use crate::terminal;
 
 /// Print the versions of this client and of the server.

@@ -52,9 +52,12 @@ pub(super) async fn publish(
     }
     let owner_references = node.owner_ref(&()).map(|owner| vec![owner]);
     let metadata = ObjectMeta { name: Some(name), owner_references, ..ObjectMeta::default() };
-    api.create(&PostParams::default(), &CSINode { metadata, spec: CSINodeSpec { drivers: wanted } })
-        .await
-        .map(drop)
+    api.create(
+        &PostParams::default(),
+        &CSINode { metadata, spec: CSINodeSpec { drivers: wanted }, status: None },
+    )
+    .await
+    .map(drop)
 }
 
 fn entry(driver: &Driver) -> CSINodeDriver {

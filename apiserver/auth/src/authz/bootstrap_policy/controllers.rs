@@ -295,6 +295,27 @@ pub(super) const CONTROLLERS: &[Role] = &[
         ],
     ),
     ("ttl-after-finished-controller", &["delete,get,list,watch | batch | jobs", EVENTS]),
+    (
+        "podcertificaterequestcleaner",
+        &["delete,get,list,watch | certificates.k8s.io | podcertificaterequests"],
+    ),
+    (
+        "kube-apiserver-serving-clustertrustbundle-publisher",
+        &[
+            "attest | certificates.k8s.io | signers | kubernetes.io/kube-apiserver-serving",
+            "create,delete,list,update,watch | certificates.k8s.io | clustertrustbundles",
+            EVENTS,
+        ],
+    ),
+    (
+        "storage-version-migrator-controller",
+        &[
+            "list,patch | * | *",
+            "get | apiextensions.k8s.io | customresourcedefinitions",
+            "patch | apiextensions.k8s.io | customresourcedefinitions/status",
+            "update | storagemigration.k8s.io | storageversionmigrations/status",
+        ],
+    ),
     ("root-ca-cert-publisher", &["create,update | core | configmaps", EVENTS]),
     (
         "validatingadmissionpolicy-status-controller",

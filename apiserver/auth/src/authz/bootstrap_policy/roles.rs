@@ -165,6 +165,7 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "get | /.well-known/openid-configuration,/.well-known/openid-configuration/,/openid/v1/jwks,/openid/v1/jwks/",
         ],
     ),
+    ("system:cluster-trust-bundle-discovery", &["R | certificates.k8s.io | clustertrustbundles"]),
     (
         "system:node-proxier",
         &[
@@ -280,6 +281,8 @@ pub(super) const NODE_RULES: &[&str] = &[
     "get | core | persistentvolumeclaims,persistentvolumes",
     "get | core | endpoints",
     "create,get,list,watch | certificates.k8s.io | certificatesigningrequests",
+    "create,get,list,watch | certificates.k8s.io | podcertificaterequests",
+    "R | certificates.k8s.io | clustertrustbundles",
     "create,delete,get,patch,update | coordination.k8s.io | leases",
     "get | storage.k8s.io | volumeattachments",
     "get,patch,update | core | persistentvolumeclaims/status",
@@ -315,6 +318,11 @@ pub(super) const CLUSTER_ROLE_BINDINGS: &[Binding] = &[
     (
         "system:service-account-issuer-discovery",
         "system:service-account-issuer-discovery",
+        &["group:system:serviceaccounts"],
+    ),
+    (
+        "system:cluster-trust-bundle-discovery",
+        "system:cluster-trust-bundle-discovery",
         &["group:system:serviceaccounts"],
     ),
     // Xebec's own bindings: bootstrap tokens may join, all clients may query the leader, and a worker's

@@ -53,16 +53,6 @@ pub(crate) fn set_pod_defaults(fields: &mut Fields) {
     }
 }
 
-/// The fields of a pod spec whose feature gates are off by default.
-pub(crate) const DISABLED_POD_FIELDS: &[&str] = &[
-    "containers.lifecycle?.stopSignal",
-    "initContainers.lifecycle?.stopSignal",
-    "ephemeralContainers.lifecycle?.stopSignal",
-    "volumes.projected.sources.clusterTrustBundle",
-    "volumes.projected.sources.podCertificate",
-    "schedulingGroup",
-];
-
 /// Defaults the pod-level limits of huge pages to the total of the containers.
 fn default_pod_level_huge_pages(spec: &mut Fields) {
     let Some(requests) = spec.get("resources").filter(|all| !is_zero(all)).map(|all| all["requests"].clone())

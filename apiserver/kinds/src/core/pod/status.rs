@@ -19,14 +19,6 @@ const STATUS_LISTS: [(&str, &str); 3] = [
     ("ephemeralContainerStatuses", "ephemeralContainers"),
 ];
 
-/// The fields of a Pod's status whose feature gates are off by default.
-pub(crate) const DISABLED_STATUS_FIELDS: &[&str] = &[
-    "containerStatuses.volumeMounts.volumeStatus",
-    "initContainerStatuses.volumeMounts.volumeStatus",
-    "ephemeralContainerStatuses.volumeMounts.volumeStatus",
-    "nodeAllocatableResourceClaimStatuses",
-];
-
 /// Restores the fields that a client drops because it does not know them.
 pub(crate) fn prepare_pod_status(new: &mut Value, old: &Value) {
     restore_metadata_field(new, old, "ownerReferences");

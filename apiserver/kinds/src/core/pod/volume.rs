@@ -8,6 +8,7 @@ use cel::{Budget, Pattern};
 use resources::Quantity;
 
 use crate::core::persistent_volume_claim::validate_claim_spec;
+use crate::core::pod::certificate_projections::{validate_pod_certificate, validate_trust_bundle};
 use crate::core::pod::downward_api::{
     VOLUME_FIELDS, validate_field_selector, validate_resource_field_selector,
 };
@@ -318,6 +319,8 @@ fn validate_projected(volume: &FieldRef<'_>, errors: &mut FieldErrors) {
         }
         for kind in kinds {
             let source = item.get(kind);
+            let mut files: Vec<_> =
+                source.get("items").items().iter().map(|file| file.get("path").text()).collect();
             match kind {
                 "secret" | "configMap" => {
                     source.get("name").require(errors);
@@ -328,12 +331,14 @@ fn validate_projected(volume: &FieldRef<'_>, errors: &mut FieldErrors) {
                     validate_token_expiration(&source.get("expirationSeconds"), errors);
                     validate_projected_path(&source.get("path").with_path(volume.path.child("path")), errors);
                 }
-                "clusterTrustBundle" => validate_projected_path(&source.get("path"), errors),
+                "clusterTrustBundle" => files.push(validate_trust_bundle(&source, errors)),
+                "podCertificate" => files = validate_pod_certificate(&source, errors),
                 _ => {}
             }
-            for path in source.get("items").items().iter().map(|file| file.get("path").text()) {
+            for path in files {
                 if !path.is_empty() && !paths.insert(path) {
-                    let shown = if kind == "downwardAPI" { path } else { source.get("name").text() };
+                    let shown =
+                        if matches!(kind, "secret" | "configMap") { source.get("name").text() } else { path };
                     errors.push(FieldError::invalid(&volume.path, shown, "conflicting duplicate paths"));
                 }
             }

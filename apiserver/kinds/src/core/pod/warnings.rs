@@ -112,22 +112,6 @@ fn check_pod_spec(spec: &Value, path: &Path, warnings: &mut Vec<String>) {
         }
     }
     check_containers(spec, path, warnings);
-    check_selinux(spec, path, warnings);
-}
-
-/// Warns about the first SELinux label, because the kubelet applies none. Upstream has no such warning.
-fn check_selinux(spec: &Value, path: &Path, warnings: &mut Vec<String>) {
-    let has_label = |holder: &Value| {
-        at(holder, &["securityContext", "seLinuxOptions"]).as_object().is_some_and(|label| !label.is_empty())
-    };
-    let in_container =
-        |field: &str| Some(path.child(field).index(list(spec, &[field]).iter().position(has_label)?));
-    let found = has_label(spec).then(|| path.clone());
-    if let Some(path) = found.or_else(|| ["initContainers", "containers"].into_iter().find_map(in_container))
-    {
-        warnings
-            .push(format!("{path}.securityContext.seLinuxOptions: stored but not enforced by this cluster"));
-    }
 }
 
 /// Warns about a null selector, which matches nothing, whereas an empty one matches everything.
