@@ -662,7 +662,8 @@ mod tests {
 
     #[test]
     fn key_can_be_projected_to_several_paths() {
-        let item = |path: &str| KeyToPath { key: "k".to_owned(), path: path.to_owned(), mode: None };
+        let item =
+            |path: &str| KeyToPath { user: None, key: "k".to_owned(), path: path.to_owned(), mode: None };
         let items = ["a", "b/c"].map(item);
         let entries = BTreeMap::from([("k".to_owned(), b"v".to_vec())]);
         let mut files = VolumeFiles::new();
@@ -672,7 +673,7 @@ mod tests {
 
     #[test]
     fn items_cannot_repeat_a_key_without_bound() {
-        let items = vec![KeyToPath { key: "k".to_owned(), path: "a".to_owned(), mode: None }; 65];
+        let items = vec![KeyToPath { user: None, key: "k".to_owned(), path: "a".to_owned(), mode: None }; 65];
         let entries = BTreeMap::from([("k".to_owned(), vec![0; 1 << 20])]);
         let selected = select(&mut VolumeFiles::new(), entries, Some(&items), 0o644, false, "config");
         assert!(selected.is_err_and(|error| error.to_string().contains("would exceed")));
