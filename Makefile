@@ -17,6 +17,8 @@ PARTS ?=
 # A regular expression that selects among the tests of `make conformance`; empty means all. If it matches no
 # conformance test, such as `Netpol`, it selects among all of upstream's e2e tests.
 FOCUS ?=
+# The Ginkgo label filter of `make e2e`. The disruptive tests need SSH.
+E2E_LABELS ?= !Conformance && Feature: isEmpty && Provider: isEmpty && !Disruptive && !Flaky
 # Targets of `make fuzz`, and the time for each; empty means all.
 TARGETS ?=
 FUZZ_SECONDS ?= 300
@@ -35,7 +37,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package generate lint check test scenarios nightly acceptance conformance cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package generate lint check test scenarios nightly acceptance conformance e2e cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -101,6 +103,12 @@ nightly: build
 conformance: build
 	@.ci/packages conformance
 	XEBEC=$(XEBEC) tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
+
+# Upstream's other e2e tests that need no opt-in feature, cloud or SSH, judged against the list of expected failures.
+e2e: build
+	@.ci/packages conformance
+	XEBEC=$(XEBEC) LABELS='$(E2E_LABELS)' TIMEOUT=$${TIMEOUT:-8h} EXPECTED_FAILURES=tests/e2e/testdata/e2e-expected-failures.txt \
+	  tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
 
 # Runs the worker scenarios in a QEMU guest with cgroup v2, and joins upstream's kubelet there. SCENARIOS selects others.
 cgroup-v2: build

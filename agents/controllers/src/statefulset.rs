@@ -361,25 +361,21 @@ impl StatefulSetSync<'_> {
         if !pod_actions.is_empty() {
             return pod_actions;
         }
-        match self.max_unavailable() {
-            Some(max) => pod_actions.extend(self.update_some(ordinals, max)),
-            None => pod_actions.extend(self.update_one(ordinals)),
-        }
+        pod_actions.extend(self.rolling_update(ordinals));
         pod_actions
     }
 
-    /// Returns `maxUnavailable`, if it is set.
-    fn max_unavailable(&self) -> Option<usize> {
-        let strategy = self.view.set.spec.update_strategy.as_ref()?;
-        let max = strategy.rolling_update.as_ref()?.max_unavailable.as_ref()?;
-        let max = count(max, self.replicas(), Round::Down).unwrap_or(1);
-        usize::try_from(max.max(1)).ok()
+    fn max_unavailable(&self) -> usize {
+        let rolling =
+            self.view.set.spec.update_strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
+        let max = rolling
+            .and_then(|rolling| count(rolling.max_unavailable.as_ref()?, self.replicas(), Round::Down));
+        max.and_then(|max| usize::try_from(max).ok()).unwrap_or(1).max(1)
     }
 
-    /// Deletes outdated pods from the highest ordinal down, keeping at most `max` unavailable. An unhealthy
-    /// outdated pod is already unavailable, so it is deleted while fewer than `max` others are being
-    /// replaced.
-    fn update_some(&self, ordinals: std::ops::Range<i32>, max: usize) -> Vec<Action> {
+    /// Deletes outdated pods from the highest ordinal down, keeping at most `maxUnavailable` unavailable. An
+    /// unhealthy outdated pod is already unavailable, so it is always deleted.
+    fn rolling_update(&self, ordinals: std::ops::Range<i32>) -> Vec<Action> {
         let Some(partition) = self.partition() else { return Vec::new() };
         let missing = ordinals
             .clone()
@@ -389,28 +385,13 @@ impl StatefulSetSync<'_> {
         let old = ordinals.rev().filter(|ordinal| *ordinal >= first).filter_map(|ordinal| self.at(ordinal));
         let old = old.filter(|pod| !has_revision(pod, &self.update) && !pod::is_terminating(pod));
         let (healthy, unhealthy): (Vec<_>, Vec<_>) = old.partition(|pod| self.is_healthy(pod));
-        let capacity = max.saturating_sub(missing - unhealthy.len());
+        let capacity = unhealthy.len() + self.max_unavailable().saturating_sub(missing);
         unhealthy
             .into_iter()
             .chain(healthy)
             .take(capacity)
             .map(|pod| Action::delete(pod.as_ref(), ""))
             .collect()
-    }
-
-    /// Deletes the outdated pod with the highest ordinal, once all pods above it are healthy.
-    fn update_one(&self, ordinals: std::ops::Range<i32>) -> Option<Action> {
-        let first = self.partition()?.saturating_add(self.start());
-        for ordinal in ordinals.rev().filter(|ordinal| *ordinal >= first) {
-            let pod = self.at(ordinal)?;
-            if !has_revision(pod, &self.update) && !pod::is_terminating(pod) {
-                return Some(Action::delete(pod.as_ref(), ""));
-            }
-            if !self.is_healthy(pod) {
-                return None;
-            }
-        }
-        None
     }
 
     fn revision_for(&self, ordinal: i32) -> &ControllerRevision {

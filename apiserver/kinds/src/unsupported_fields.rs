@@ -30,10 +30,41 @@ const DISABLED_WITHOUT_MARKER: &[&str] = &[
 const GATED_BUT_KEPT: &[&str] = &["ContainerStatus.stopSignal", "TypedObjectReference.namespace"];
 
 /// The fields that are not enforced, grouped by what the warning tells the user.
-const NOT_ENFORCED: &[(&str, &[&str])] = &[(
-    "SELinux labels are not applied",
-    &["PodSecurityContext.seLinuxOptions", "SecurityContext.seLinuxOptions"],
-)];
+const NOT_ENFORCED: &[(&str, &[&str])] = &[
+    (
+        "SELinux labels are not applied",
+        &[
+            "CSIDriverSpec.seLinuxMount",
+            "PodSecurityContext.seLinuxChangePolicy",
+            "PodSecurityContext.seLinuxOptions",
+            "SecurityContext.seLinuxOptions",
+        ],
+    ),
+    ("there are no Windows nodes", &["PodSecurityContext.windowsOptions", "SecurityContext.windowsOptions"]),
+    ("workers cannot mount it; clone the repository in an init container", &["Volume.gitRepo"]),
+];
+
+/// The in-tree volume plugins that workers lack, as fields of both `Volume` and `PersistentVolumeSpec`.
+const MISSING_VOLUME_PLUGINS: &[&str] = &[
+    "awsElasticBlockStore",
+    "azureDisk",
+    "azureFile",
+    "cephfs",
+    "cinder",
+    "fc",
+    "flexVolume",
+    "flocker",
+    "gcePersistentDisk",
+    "glusterfs",
+    "iscsi",
+    "photonPersistentDisk",
+    "portworxVolume",
+    "quobyte",
+    "rbd",
+    "scaleIO",
+    "storageos",
+    "vsphereVolume",
+];
 
 /// The segment of a path that stands for every value of a map.
 const EACH_VALUE: &str = "*";
@@ -62,6 +93,13 @@ static BY_TYPE: LazyLock<HashMap<&str, Vec<(&str, Treatment)>>> = LazyLock::new(
     }
     for (consequence, names) in NOT_ENFORCED {
         names.iter().for_each(|name| add(name, Treatment::Warn(consequence)));
+    }
+    let treatment = Treatment::Warn("workers cannot mount it; use a CSI driver");
+    for type_name in ["Volume", "PersistentVolumeSpec"] {
+        table
+            .entry(type_name)
+            .or_default()
+            .extend(MISSING_VOLUME_PLUGINS.iter().map(|field| (*field, treatment)));
     }
     table
 });

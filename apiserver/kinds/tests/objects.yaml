@@ -160,6 +160,33 @@
   spec: {completions: 3, template: {spec: {restartPolicy: Never, containers: [{name: c, image: "busybox:1"}]}}}
   status: {active: 1, succeeded: 1, ready: 1, startTime: "2026-01-01T00:00:00Z"}
 - apiVersion: certificates.k8s.io/v1
+  kind: ClusterTrustBundle
+  spec:
+    trustBundle: |
+      -----BEGIN CERTIFICATE-----
+      MIIBMDCB46ADAgECAhQiBbU5tJoBa0uhf3sstl2xzuTHSDAFBgMrZXAwDTELMAkG
+      A1UEAwwCY2EwIBcNMjYxMjI3MjIyNDQzWhgPMjEyNjEyMDMyMjI0NDNaMA0xCzAJ
+      BgNVBAMMAmNhMCowBQYDK2VwAyEArlwGnko4qt1v8nxc/o0SnumxSENDWFMcgYuC
+      0fHBvuijUzBRMB0GA1UdDgQWBBS3EUl2s0r6zzYvhpFmt6FxRLk96jAfBgNVHSME
+      GDAWgBS3EUl2s0r6zzYvhpFmt6FxRLk96jAPBgNVHRMBAf8EBTADAQH/MAUGAytl
+      cANBAFhb/VDeoVX1sCN67q6UXwBBT1RmiS1/A8O5++H25H09KrYdLX9v+JW/miG4
+      +qw7eEgfjE5jZYpsIkEhJVz+/wY=
+      -----END CERTIFICATE-----
+- apiVersion: certificates.k8s.io/v1
+  kind: PodCertificateRequest
+  spec:
+    signerName: example.com/web
+    podName: web
+    podUID: p
+    serviceAccountName: default
+    serviceAccountUID: s
+    nodeName: worker
+    nodeUID: w
+    stubPKCS10Request: MH8wMwIBADAAMCowBQYDK2VwAyEAEyF/kwhg1W8cZsQnUnLQukgvIa2+3gazI/vEXRFsSu+gADAFBgMrZXADQQD7dzMuB0ZgcaDATaq9eN7BcbcN0R8+girA3ZDtsy0RCUD7eQhPGYWjVZLcheg2scsrKnGRbaHCQGHTQQ2L5PAC
+- apiVersion: storagemigration.k8s.io/v1
+  kind: StorageVersionMigration
+  spec: {resource: {group: example.com, resource: widgets}}
+- apiVersion: certificates.k8s.io/v1
   kind: CertificateSigningRequest
   spec:
     signerName: kubernetes.io/kube-apiserver-client-kubelet

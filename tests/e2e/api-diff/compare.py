@@ -1,7 +1,7 @@
 """Comparison of two responses: status code, warnings, the fields and types of causes, and the returned object.
 
 The wording of an error is not compared, nor are the values that two correct servers choose differently, nor
-the warning with which Xebec marks a kind that it does not enforce.
+the warning with which Xebec marks a kind or a field that it does not enforce.
 """
 import re
 
@@ -44,7 +44,7 @@ def path_of(difference):
 
 def summary(response, view):
     if response.ok:
-        warnings = [text for text in response.warnings if "is stored but not enforced" not in text]
+        warnings = [text for text in response.warnings if "stored but not enforced" not in text]
         return {"code": response.code, "warnings": warnings, "object": masked(view(response.body))}
     status = response.body if isinstance(response.body, dict) else {}
     causes = status.get("details", {}).get("causes", [])

@@ -46,7 +46,10 @@ async fn aggregated_discovery_is_one_document_with_an_etag() {
 async fn version_leader_health_and_metrics_are_served() {
     let api = Api::start().await;
     let version = api.get("/version").await.expect(200);
-    assert_eq!((version["major"].as_str(), version["minor"].as_str()), (Some("1"), Some("36")));
+    assert_eq!(
+        (version["major"].as_str(), version["minor"].as_str()),
+        (Some("1"), Some(&*resources::version::KUBERNETES_MINOR.to_string()))
+    );
     let leader = api.get("/xebec/v1/leader").await.expect(200);
     assert_eq!(
         (&leader["holder"], &leader["term"], &leader["self"]),

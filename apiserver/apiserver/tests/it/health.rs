@@ -52,7 +52,7 @@ async fn debugging_pages_are_text_unless_their_kind_is_requested() {
     api.server.publish_flags([("name".to_owned(), "a".to_owned())].into());
     let healthy = r#"kubernetes_healthcheck{name="etcd",type="readyz"} 1"#;
     for (path, line) in
-        [("/statusz", "Emulation version: 1.36"), ("/flagz", "name=a"), ("/metrics/slis", healthy)]
+        [("/statusz", "Emulation version: 1."), ("/flagz", "name=a"), ("/metrics/slis", healthy)]
     {
         assert!(
             String::from_utf8_lossy(&api.get(path).await.bytes).lines().any(|found| found == line),

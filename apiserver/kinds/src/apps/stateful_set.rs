@@ -40,6 +40,7 @@ impl Strategy for StatefulSetStrategy {
                 && let Some(rolling) = strategy.get_mut("rollingUpdate").and_then(Value::as_object_mut)
             {
                 set_if_absent(rolling, "partition", 0);
+                set_if_absent(rolling, "maxUnavailable", 1);
             }
         }
         if let Some(retention) = ensure_object(spec, &["persistentVolumeClaimRetentionPolicy"]) {

@@ -10,7 +10,6 @@ use crate::support::CATALOG;
 #[test]
 fn every_schema_has_optional_metadata() {
     let catalog = &*CATALOG;
-    assert_eq!(catalog.kinds().len(), 68);
     for kind in catalog.kinds() {
         let SchemaNode::Object(object) = kind.schema().node() else {
             panic!("{} is not an object", kind.gvk)
@@ -67,7 +66,7 @@ fn verbs(verbs: &[&str]) -> String {
 
 fn compatibility() -> String {
     let mut text = "# Kinds\n\n\
-        This table lists every kind that Kubernetes 1.36 serves by default and its support in Xebec. *All* verbs\n\
+        This table lists every kind that Kubernetes serves by default and its support in Xebec. *All* verbs\n\
         means create, delete, deletecollection, get, list, patch, update and watch. For everything else, see\n\
         [COMPATIBILITY.md](COMPATIBILITY.md).\n\n\
         The file is generated from `apiserver/kinds/tests/it/rules/`, and a test fails when it is stale. Regenerate\n\

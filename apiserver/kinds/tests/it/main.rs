@@ -7,6 +7,7 @@ mod conversion;
 mod custom_kinds;
 mod custom_resource_definitions;
 mod defaults;
+mod fields;
 mod openapi;
 mod prepare;
 mod protobuf;

@@ -125,7 +125,7 @@ fn metadata_update_does_not_repeat_warnings() {
 
 #[test]
 fn selinux_labels_are_reported_as_not_enforced() {
-    let warning = "spec.securityContext.seLinuxOptions: stored but not enforced by this cluster";
+    let warning = "spec.securityContext.seLinuxOptions: stored but not enforced by this cluster: SELinux labels are not applied";
     check_pod("securityContext", json!({"seLinuxOptions": {"level": "s0:c1"}}), &[warning]);
 }
 

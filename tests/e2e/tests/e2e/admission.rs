@@ -1,5 +1,7 @@
 //! Admission plugins as seen through kubectl: rejections, warnings and defaulting.
 
+mod pod_certificates;
+
 use anyhow::{Result, ensure};
 use e2e::{Cluster, Kubectl, Scenario, eventually};
 use serde_json::json;
@@ -12,6 +14,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         run: pod_security_rejects_privileged_pods,
     },
     Scenario { name: "admission::plugins_apply_defaults", run: plugins_apply_defaults },
+    Scenario {
+        name: "admission::pod_certificates_are_issued_to_the_right_pod",
+        run: pod_certificates::are_issued_to_the_right_pod,
+    },
     Scenario {
         name: "admission::node_restriction_confines_a_kubelet",
         run: node_restriction_confines_a_kubelet,

@@ -60,7 +60,12 @@ fn every_verb_with_both_kubectl_versions() -> Result<()> {
         let kubectl = cluster.kubectl_version(version)?;
         let namespace = format!("verbs-{}", version.replace('.', "-"));
         let ns = namespace.as_str();
-        ensure!(kubectl.ok(&["version"])?.contains("Server Version: v1.36"), "unexpected server version");
+        ensure!(
+            kubectl
+                .ok(&["version"])?
+                .contains(&format!("Server Version: v1.{}", client::version::KUBERNETES_MINOR)),
+            "unexpected server version"
+        );
         kubectl.ok(&["create", "namespace", ns])?;
         kubectl.ok(&["-n", ns, "create", "configmap", "one", "--from-literal=a=1"])?;
         kubectl.ok(&["-n", ns, "create", "secret", "generic", "two", "--from-literal=p=q"])?;

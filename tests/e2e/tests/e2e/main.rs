@@ -44,6 +44,7 @@ mod recover;
 mod runtimes;
 mod secrets_encryption;
 mod startup_errors;
+mod storage_migration;
 mod store_faults;
 mod store_flags;
 mod store_soak;
@@ -105,6 +106,7 @@ fn main() -> ExitCode {
         Group::new(secrets_encryption::SCENARIOS),
         Group::new(controller_process::SCENARIOS),
         Group::new(controller_faults::SCENARIOS),
+        Group::new(storage_migration::SCENARIOS),
         Group::new(recover::SCENARIOS),
         Group::new(bad_input::SCENARIOS),
         Group::new(startup_errors::SCENARIOS),

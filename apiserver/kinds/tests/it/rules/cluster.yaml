@@ -39,6 +39,49 @@
       spec.usages[0]: Unsupported value: "magic": supported values: "any", "cert sign", "client auth", "code signing"...
       spec.usages[2]: Duplicate value: "client auth"
   updates: []
+- kind: certificates.k8s.io/v1 ClusterTrustBundle
+  defaults: []
+  invalid:
+  - with: {metadata: {name: a}, spec: {signerName: example.com/web, trustBundle: none}}
+    errors: |
+      metadata.name: Invalid value: "a": ClusterTrustBundle for signerName example.com/web must be named with prefix example.com:web:
+      spec.trustBundle: Invalid value: "<value omitted>": at least one trust anchor must be provided
+  - with: {spec: {trustBundle: "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n"}}
+    errors: |
+      spec.trustBundle: Invalid value: "<value omitted>": entry 0 has bad block type: PRIVATE KEY
+  updates:
+  - with: {spec: {signerName: example.com/web}}
+    errors: |
+      metadata.name: Invalid value: ...
+      spec.signerName: Invalid value: "example.com/web": field is immutable
+- kind: certificates.k8s.io/v1 PodCertificateRequest
+  defaults:
+  - given: {spec: {podName: a}}
+    becomes: {spec: {podName: a, maxExpirationSeconds: 86400}}
+  invalid:
+  - with: {spec: {signerName: kubernetes.io/web, maxExpirationSeconds: 86401, podUID: ""}}
+    errors: |
+      spec.podUID: Invalid value: "": must not be empty
+      spec.maxExpirationSeconds: Invalid value: 86401: must be in the range [3600, 86400]
+  - with:
+      spec:
+        stubPKCS10Request: MH8wMwIBADAAMCowBQYDK2VwAyEAEyF/kwhg1W8cZsQnUnLQukgvIa2+3gazI/vEXRFsSu+gADAFBgMrZXADQQD7dzMuB0ZgcaDATaq9eN7BcbcN0R8+girA3ZDtsy0RCUD7eQhPGYWjVZLcheg2scsrKnGRbaHDQGHTQQ2L5PAC
+    errors: |
+      spec.stubPKCS10Request: Invalid value: "<value omitted>": invalid signature
+  updates:
+  - with: {spec: {podName: other}}
+    errors: |
+      spec: Invalid value: ...
+- kind: storagemigration.k8s.io/v1 StorageVersionMigration
+  defaults: []
+  invalid:
+  - with: {spec: {resource: {resource: ""}}}
+    errors: |
+      spec.resource.resource: Required value: resource is required to be set
+  updates:
+  - with: {spec: {resource: {resource: other}}}
+    errors: |
+      spec: Invalid value: ...
 - kind: rbac.authorization.k8s.io/v1 ClusterRoleBinding
   defaults:
   - given: &binding {roleRef: {kind: ClusterRole, name: a}, subjects: [{kind: Group, name: a}, {kind: ServiceAccount, name: b}]}
