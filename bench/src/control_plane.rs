@@ -20,6 +20,7 @@ use anyhow::{Result, anyhow};
 use clap::Args;
 use http::Method;
 use serde_json::json;
+use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::client::Client;
@@ -63,7 +64,7 @@ pub struct Api {
 pub struct Scale {
     #[command(flatten)]
     target: Target,
-    /// Number of hollow nodes. Each holds a connection, so `ulimit -n` must be higher.
+    /// Number of hollow nodes. Each holds up to four connections, which `ulimit -n` must allow.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     nodes: u32,
     /// Number of pods, in Deployments of 100.
@@ -89,7 +90,7 @@ pub struct Scale {
 pub fn run_api(options: &Api, out: &mut dyn Write) -> Result<bool> {
     let pods = options.pods as usize;
     let workloads = async |client: &Client, meter: &mut Meter| api::run(client, meter, pods).await;
-    run(&options.target, "api", format!("{pods} pods"), workloads, out)
+    run(&options.target, Builder::new_current_thread(), "api", format!("{pods} pods"), workloads, out)
 }
 
 /// Runs `xebec bench scale`. Returns `false` if any operation failed or an objective was missed.
@@ -106,6 +107,8 @@ pub fn run_scale(options: &Scale, out: &mut dyn Write) -> Result<bool> {
     let workloads = async |client: &Client, meter: &mut Meter| scale::run(client, meter, &plan).await;
     run(
         &options.target,
+        // The hollow nodes must not delay the clients that are measured.
+        Builder::new_multi_thread(),
         "scale",
         format!("{} nodes, {} pods{preloaded}", plan.nodes, plan.pods),
         workloads,
@@ -116,6 +119,7 @@ pub fn run_scale(options: &Scale, out: &mut dyn Write) -> Result<bool> {
 /// Runs `workloads` in a new namespace, records the run and reports.
 fn run(
     target: &Target,
+    mut runtime: Builder,
     benchmark: &str,
     size: String,
     workloads: impl AsyncFnOnce(&Client, &mut Meter) -> Result<()>,
@@ -125,7 +129,7 @@ fn run(
     let namespace = format!("xebec-bench-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_millis());
     let mut meter = Meter::new(&target.pids)?;
     let earlier = report::load(&dir)?;
-    let version = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+    let version = runtime.enable_all().build()?.block_on(async {
         let client = Client::connect(target.kubeconfig.as_deref(), &namespace).await?;
         let version = client.get("/version").await?["gitVersion"].as_str().unwrap_or_default().to_owned();
         eprintln!("measuring {} {version:?} with {size}, in namespace {namespace}", target.name);

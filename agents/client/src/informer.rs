@@ -6,6 +6,9 @@
 //!
 //! Events flow from `reflector` through `standby` into `store`, which notifies the handlers.
 //!
+//! The cache of all pods keeps JSON, and decodes the pods that are read. Every field is there, but `list` and the first
+//! lookup in an index that was not added beforehand decode all of them.
+//!
 //! ```no_run
 //! use std::sync::Arc;
 //!
@@ -33,12 +36,13 @@
 //! # }
 //! ```
 
-use std::any::{Any, TypeId};
+use std::any::TypeId;
 use std::collections::HashMap;
 use std::marker::PhantomData;
 use std::sync::{Arc, Weak};
 
 use component_base::{Health, Tasks};
+use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, Resource};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -46,6 +50,7 @@ use tokio_util::sync::CancellationToken;
 mod decode;
 mod dynamic;
 mod index;
+mod lazy;
 mod object;
 mod reflector;
 mod standby;
@@ -56,10 +61,11 @@ mod tests;
 use crate::discovery::ApiResource;
 pub use dynamic::DynamicInformer;
 pub use index::{Index, IndexValue};
+pub use lazy::Lazy;
 pub use object::{Kind, Metadata, ObjectKey};
 use reflector::{Collection, Reflector};
 use standby::StandbyBuffer;
-use store::{Decoder, Object, Store, decode};
+use store::{Decoder, Form, Store, decode, downcast};
 
 /// An addition, update or deletion of a cached object.
 #[derive(Debug)]
@@ -95,6 +101,30 @@ impl<K: Kind> Informer<K> {
         self.store.get(key).map(downcast)
     }
 
+    /// Like [`Informer::get`], for a scan: the object is not expected to be read again soon.
+    pub fn peek(&self, key: &ObjectKey) -> Option<Arc<K>> {
+        self.store.peek(key).map(downcast)
+    }
+
+    /// Returns a handle to `object` for a caller that keeps it for long. It takes no memory of its own if the cache
+    /// has this version as JSON.
+    pub fn lazy(&self, object: &Arc<K>) -> Lazy<K> {
+        match self.store.json(object.meta()) {
+            Some(json) => Lazy::encoded(json, self.store.decode),
+            None => object.clone().into(),
+        }
+    }
+
+    /// Returns the sorted keys of all objects.
+    pub fn keys(&self) -> Vec<ObjectKey> {
+        self.store.keys()
+    }
+
+    /// Returns the number of objects.
+    pub fn count(&self) -> usize {
+        self.store.count()
+    }
+
     /// Returns all objects, sorted by namespace and name.
     pub fn list(&self) -> Vec<Arc<K>> {
         self.store.list().into_iter().map(downcast).collect()
@@ -108,9 +138,26 @@ impl<K: Kind> Informer<K> {
     /// Returns the objects that `index` lists under all of `values`, in one namespace or in all, sorted by
     /// namespace and name.
     pub fn find(&self, index: &Index<K>, namespace: Option<&str>, values: &[IndexValue]) -> Vec<Arc<K>> {
+        self.add_index(index);
+        self.store.find(index.name, namespace, values).into_iter().map(downcast).collect()
+    }
+
+    /// Returns the sorted keys that `index` lists under `value`.
+    pub fn find_keys(&self, index: &Index<K>, value: IndexValue) -> Vec<ObjectKey> {
+        self.add_index(index);
+        self.store.find_keys(index.name, value)
+    }
+
+    /// Returns the distinct values in `index`, each with the key of one object that has it.
+    pub fn index_values(&self, index: &Index<K>) -> Vec<(IndexValue, ObjectKey)> {
+        self.add_index(index);
+        self.store.firsts(index.name)
+    }
+
+    /// Maintains `index` from now on, so that a new lease holder need not build it.
+    pub fn add_index(&self, index: &Index<K>) {
         let of_object = index.values;
         self.store.ensure_index(index.name, Box::new(move |object| of_object(&downcast(object.clone()))));
-        self.store.find(index.name, namespace, values).into_iter().map(downcast).collect()
     }
 
     /// Returns the resourceVersion that the cache is synced to, or 0 before the initial list.
@@ -137,13 +184,8 @@ impl<K: Kind> Informer<K> {
     }
 }
 
-fn downcast<K: Kind>(object: Object) -> Arc<K> {
-    let object: Arc<dyn Any + Send + Sync> = object;
-    object.downcast().expect("invariant: a store holds only the type it was created for")
-}
-
-/// The identity of a shared informer: object type, collection path and field selector.
-type Key = (TypeId, String, Option<String>);
+/// The identity of a shared informer: object type, collection path, field selector and whether it is projected.
+type Key = (TypeId, String, Option<String>, bool);
 
 #[derive(Default)]
 struct Running {
@@ -159,12 +201,24 @@ pub struct Informers {
     client: Client,
     running: Mutex<Running>,
     tasks: Tasks,
+    projected_form: Form,
 }
 
 impl Informers {
     /// Creates a factory whose informers list and watch through `client`.
     pub fn new(client: Client) -> Informers {
-        Informers { client, running: Mutex::default(), tasks: Tasks::new(&Health::default()) }
+        Informers {
+            client,
+            running: Mutex::default(),
+            tasks: Tasks::new(&Health::default()),
+            projected_form: Form::Decoded,
+        }
+    }
+
+    /// Creates a factory whose [projected](Informers::projected) informers receive everything and keep nothing. One
+    /// process could not hold all Nodes once for each of thousands of hollow nodes.
+    pub fn hollow(client: Client) -> Informers {
+        Informers { projected_form: Form::Discarded, ..Informers::new(client) }
     }
 
     /// Returns the list of jobs in which each informer reports that it cannot list or watch. The agents that
@@ -188,6 +242,12 @@ impl Informers {
         self.typed(collection::<K>(Some(fields.to_owned())))
     }
 
+    /// Returns the shared informer for what workers use of all Nodes or EndpointSlices (ADR 29). Its objects lack
+    /// the other fields and may have an old resourceVersion, so they must not be written back.
+    pub fn projected<K: Kind>(&self) -> Informer<K> {
+        self.typed(Collection { is_projected: true, ..collection::<K>(None) })
+    }
+
     /// Returns the shared metadata-only informer for a kind. No decoder for `K` is compiled in.
     pub fn metadata<K: Resource<DynamicType = ()>>(&self) -> Informer<Metadata> {
         self.typed(collection::<K>(None))
@@ -201,14 +261,15 @@ impl Informers {
         let path = resource.collection_path();
         let mut running = self.running.lock();
         let mut shared = running.shared.iter();
-        if let Some((_, store)) =
-            shared.find(|((_, watched, fields), _)| *watched == path && fields.is_none())
-        {
+        if let Some((_, store)) = shared.find(|((_, watched, fields, is_projected), _)| {
+            *watched == path && fields.is_none() && !is_projected
+        }) {
             return DynamicInformer { store: store.clone(), stop: None };
         }
         let stop = CancellationToken::new();
-        let collection = Collection { kind: resource.kind.clone().into(), path, fields: None };
-        let store = self.spawn(&mut running, collection, decode::<Metadata>, stop.clone());
+        let collection =
+            Collection { kind: resource.kind.clone().into(), path, fields: None, is_projected: false };
+        let store = self.spawn(&mut running, collection, decode::<Metadata>, Form::Decoded, stop.clone());
         DynamicInformer { store, stop: Some(stop) }
     }
 
@@ -240,11 +301,18 @@ impl Informers {
 
     fn shared_store(&self, type_id: TypeId, collection: Collection, decode: Decoder) -> Arc<Store> {
         let mut running = self.running.lock();
-        let key = (type_id, collection.path.clone(), collection.fields.clone());
+        let key = (type_id, collection.path.clone(), collection.fields.clone(), collection.is_projected);
         if let Some(store) = running.shared.get(&key) {
             return store.clone();
         }
-        let store = self.spawn(&mut running, collection, decode, CancellationToken::new());
+        let form = if collection.is_projected {
+            self.projected_form
+        } else if type_id == TypeId::of::<Pod>() && collection.fields.is_none() {
+            Form::Encoded
+        } else {
+            Form::Decoded
+        };
+        let store = self.spawn(&mut running, collection, decode, form, CancellationToken::new());
         running.shared.insert(key, store.clone());
         store
     }
@@ -254,18 +322,20 @@ impl Informers {
         running: &mut Running,
         collection: Collection,
         decode: Decoder,
+        form: Form,
         stop: CancellationToken,
     ) -> Arc<Store> {
-        let store = Arc::new(Store::new(collection.kind.to_string(), decode));
+        let store = Arc::new(Store::new(collection.kind.to_string(), decode, form));
         let buffer = Arc::new(StandbyBuffer::new(store.clone(), running.is_standby));
         running.buffers.retain(|buffer| buffer.strong_count() > 0);
         running.buffers.push(Arc::downgrade(&buffer));
         let job = reflector::JOB.named(format!("informer/{}", collection.kind));
         let reflector = Arc::new(Reflector::new(self.client.clone(), collection, buffer));
+        let expiring = store.clone();
         self.tasks.spawn(job, move |task| {
-            let (reflector, stop) = (reflector.clone(), stop.clone());
+            let (reflector, store, stop) = (reflector.clone(), expiring.clone(), stop.clone());
             async move {
-                stop.run_until_cancelled(reflector.run(&task)).await;
+                stop.run_until_cancelled(futures::future::join(reflector.run(&task), store.expire())).await;
                 task.finish();
             }
         });
@@ -274,5 +344,5 @@ impl Informers {
 }
 
 fn collection<K: Resource<DynamicType = ()>>(fields: Option<String>) -> Collection {
-    Collection { kind: K::kind(&()), path: K::url_path(&(), None), fields }
+    Collection { kind: K::kind(&()), path: K::url_path(&(), None), fields, is_projected: false }
 }

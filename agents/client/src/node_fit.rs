@@ -73,6 +73,11 @@ pub fn has_free_ports<'a>(spec: &PodSpec, others: impl Iterator<Item = &'a PodSp
     !others.flat_map(host_ports).any(|taken| wanted.iter().any(|wanted| conflicts(wanted, &taken)))
 }
 
+/// Returns whether a pod takes any port of its node.
+pub fn has_host_ports(spec: &PodSpec) -> bool {
+    !host_ports(spec).is_empty()
+}
+
 /// A resource that a node has too little of. CPU is in millicores and everything else in whole units.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {

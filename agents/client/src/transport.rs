@@ -1,5 +1,9 @@
 //! The HTTP/2 transport to the API server, with failover. Requests go to one master at a time: either the
 //! leader or any reachable one. They never pass through a proxy.
+//!
+//! The masters announce a new leader. They are polled only while that cannot be relied on (ADR 29).
+
+mod subscriptions;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,8 +12,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use component_base::Backoff;
 use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use http::header::{AUTHORIZATION, HeaderValue, USER_AGENT};
 use http::{Request, Response, StatusCode, Uri};
 use http_body::Frame;
@@ -18,25 +23,38 @@ use kube::client::Body;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tower::{BoxError, Service};
 use transport::client::Incoming;
 use transport::tls::{ClientTls, TlsError};
 use transport::{Client as Http, Connector, Route};
 
+use self::subscriptions::{Coverage, Subscriptions};
 use crate::leader_election::{LEADER_PATH, Leader, choose};
 use crate::rest_metrics::RequestTimer;
 
-/// Timeout for HTTP/2 keepalive pings, which bounds how long a dead connection goes unnoticed.
+/// Interval and timeout of the HTTP/2 pings of a client that does not follow the leader.
 const PATH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval at which the current master's leader endpoint is polled.
+/// The same for one that does. It exceeds a node's heartbeat interval, so that only idle connections need pings.
+const FOLLOWER_PING: Duration = Duration::from_secs(12);
+/// The time after which such a client replaces a connection whose packets are lost. Otherwise TCP's backoff would double
+/// a partition, and fenced pods would miss their renewals.
+const USER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that requests to the previous leader get to complete. One that is frozen would never fail them.
+const DEPOSED_GRACE: Duration = Duration::from_millis(400);
+/// The longest that a watch waits for the successor of a lost leader, instead of failing and backing off.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
+/// Interval at which the current master's leader endpoint is polled while no announcement can be expected.
 const LEADER_POLL: Duration = Duration::from_millis(200);
+/// The time added to it while one can. An election takes less.
+const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(1);
 /// The shortest timeout of a poll. A master that exceeds the timeout is considered unreachable for that round.
 const LEADER_POLL_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// Timeout for connecting, and the longest one of a poll. With TCP and TLS, a first poll takes three round trips.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_RESPONSE_BYTES_MAX: usize = 16 * 1024;
-/// The reasons for which requests are not sent.
+/// The reasons for which requests are not sent or not completed.
+const SWITCHED: &str = "request canceled: switched to another master";
 const NO_LEADER_YET: &str = "no master is known to hold the leader lease";
 const SUPERSEDED: &str = "the reachable masters are behind a leader that this node has followed; if their cluster was \
                           superseded by a restore, start its successor, or go back with `xebec recover`";
@@ -87,8 +105,9 @@ pub enum ConnectError {
 pub struct Connection {
     client: kube::Client,
     target: Arc<watch::Sender<Target>>,
+    liveness: Liveness,
     _stop: DropGuard,
-    _task: JoinHandle<()>,
+    _task: JoinHandle<Option<()>>,
 }
 
 impl Connection {
@@ -125,7 +144,7 @@ impl Connection {
     /// on a new one. This is needed because a master rejects an expired certificate even on an established
     /// connection.
     pub fn set_tls(&self, tls: &ClientTls) -> Result<(), TlsError> {
-        let http = http_client(tls, Some(PATH_TIMEOUT))?;
+        let http = http_client(tls, self.liveness)?;
         self.target.send_modify(|target| {
             target.http = http;
             target.end_watches();
@@ -184,10 +203,18 @@ fn start(config: ConnectConfig, target: Target) -> Connection {
         request_timeout: config.request_timeout,
     };
     let stop = CancellationToken::new();
-    let task = tokio::spawn(poller.follow(target.clone(), config.follow_leader, stop.clone()));
+    let (followed, follow_leader) = (target.clone(), config.follow_leader);
+    let task = tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
+        let coverage = watch::Sender::new(Coverage::Insufficient);
+        tokio::select! {
+            () = poller.follow(&followed, follow_leader, coverage.subscribe()) => {}
+            () = follow_announcements(&followed, &coverage), if follow_leader => {}
+        }
+    }));
     Connection {
         client: kube::Client::new(transport, "default"),
         target,
+        liveness: Liveness::of(&config),
         _stop: stop.drop_guard(),
         _task: task,
     }
@@ -205,15 +232,40 @@ fn describe(response: &Result<Leader, PollError>) -> String {
     }
 }
 
-/// Builds an HTTP/2 client. `path_timeout` bounds keepalive pings; without it the caller must apply its own
-/// timeout, also to connecting.
-fn http_client(tls: &ClientTls, path_timeout: Option<Duration>) -> Result<Http, TlsError> {
+/// How a client notices a dead connection.
+#[derive(Clone, Copy)]
+enum Liveness {
+    /// The caller applies its own timeout, also to connecting.
+    Unchecked,
+    /// By frequent pings.
+    Pings,
+    /// By missing TCP acknowledgments. A master cannot afford frequent pings from every node.
+    Acknowledgments,
+}
+
+impl Liveness {
+    fn of(config: &ConnectConfig) -> Liveness {
+        if config.follow_leader { Liveness::Acknowledgments } else { Liveness::Pings }
+    }
+}
+
+/// Builds an HTTP/2 client.
+fn http_client(tls: &ClientTls, liveness: Liveness) -> Result<Http, TlsError> {
     let mut connector = Connector::new(Route::Cluster).with_tls(tls.config()?);
     let mut options = Http::options();
     options.http2_only(true);
-    if let Some(path_timeout) = path_timeout {
-        connector = connector.with_timeout(CONNECT_TIMEOUT);
-        options.http2_keep_alive_interval(path_timeout).http2_keep_alive_timeout(path_timeout);
+    match liveness {
+        Liveness::Unchecked => {}
+        Liveness::Pings => {
+            connector = connector.with_timeout(CONNECT_TIMEOUT);
+            options.http2_keep_alive_interval(PATH_TIMEOUT).http2_keep_alive_timeout(PATH_TIMEOUT);
+        }
+        Liveness::Acknowledgments => {
+            connector = connector.with_timeout(CONNECT_TIMEOUT).with_user_timeout(USER_TIMEOUT);
+            options.http2_keep_alive_interval(FOLLOWER_PING).http2_keep_alive_timeout(FOLLOWER_PING);
+            // The pool takes a connection that carries only a subscription for idle.
+            options.pool_idle_timeout(None);
+        }
     }
     Ok(Http::new(connector, &options))
 }
@@ -226,7 +278,7 @@ pub async fn request_once(
     request: Request<Bytes>,
     response_bytes_max: usize,
 ) -> Result<(StatusCode, Bytes), BoxError> {
-    let http = http_client(tls, None)?;
+    let http = http_client(tls, Liveness::Unchecked)?;
     let mut request = request.map(transport::Body::full);
     if let Some(token) = bearer_token {
         request.headers_mut().insert(AUTHORIZATION, HeaderValue::from_str(&format!("Bearer {token}"))?);
@@ -251,17 +303,31 @@ struct Target {
     refusal: Option<&'static str>,
     /// Canceled when the destination changes, which ends watches so that they resume on the new master.
     moved: CancellationToken,
+    /// Canceled when another master has become the leader.
+    deposed: CancellationToken,
+    /// Whether the connection to the leader has broken, and no master has been confirmed since.
+    is_lost: bool,
 }
 
 impl Target {
     /// Creates a target for the first configured server, before any has been polled.
     fn first(config: &ConnectConfig) -> Result<Target, ConnectError> {
         let base = config.servers.first().cloned().ok_or(ConnectError::NoServer)?;
-        let http = http_client(&config.tls, Some(PATH_TIMEOUT))?;
+        let http = http_client(&config.tls, Liveness::of(config))?;
         let servers = config.servers.clone().into();
         let floor = config.leader_floor;
         let refusal = (config.follow_leader && floor > 0).then_some(NO_LEADER_YET);
-        Ok(Target { http, base, servers, leader: None, floor, refusal, moved: CancellationToken::new() })
+        Ok(Target {
+            http,
+            base,
+            servers,
+            leader: None,
+            floor,
+            refusal,
+            moved: CancellationToken::new(),
+            deposed: CancellationToken::new(),
+            is_lost: false,
+        })
     }
 
     fn accepts(&self, leader: &Leader) -> bool {
@@ -279,7 +345,9 @@ impl Target {
         };
         if base.authority() != self.base.authority() {
             self.end_watches();
+            std::mem::take(&mut self.deposed).cancel();
             self.base = base;
+            self.is_lost = false;
         }
         self.floor = leader.since().0;
         self.refusal = None;
@@ -350,16 +418,20 @@ impl LeaderPoller {
     /// Polls the current master, and polls all masters when it is unreachable or no longer the leader.
     async fn follow(
         mut self,
-        target: Arc<watch::Sender<Target>>,
+        target: &watch::Sender<Target>,
         follow_leader: bool,
-        stop: CancellationToken,
+        mut coverage: watch::Receiver<Coverage>,
     ) {
-        while stop.run_until_cancelled(tokio::time::sleep(LEADER_POLL)).await.is_some() {
+        loop {
+            wait_for_poll(&mut coverage).await;
             let current = target.borrow().clone();
             self.http.clone_from(&current.http);
             self.servers.clone_from(&current.servers);
             let current_response = self.poll(&current.base).await;
             if follow_leader {
+                if current_response.is_ok() {
+                    target.send_if_modified(|target| std::mem::take(&mut target.is_lost));
+                }
                 if let Ok(leader) = &current_response
                     && leader.is_self
                     && current.accepts(leader)
@@ -367,7 +439,7 @@ impl LeaderPoller {
                     if current.refusal.is_some()
                         || current.leader.as_ref().map(Leader::since) != Some(leader.since())
                     {
-                        self.switch_leader(&target, vec![leader.clone()]);
+                        switch_leader(target, vec![leader.clone()]);
                     }
                     continue;
                 }
@@ -387,7 +459,7 @@ impl LeaderPoller {
                     .filter_map(|(_, response)| response.ok())
                     .collect();
                 responses.extend(current_response);
-                self.switch_leader(&target, responses);
+                switch_leader(target, responses);
             } else if matches!(current_response, Err(PollError::Unreachable(_))) {
                 let round = self.poll_all(&self.servers).await;
                 let alive = round
@@ -403,21 +475,70 @@ impl LeaderPoller {
             }
         }
     }
+}
 
-    fn switch_leader(&self, target: &watch::Sender<Target>, mut responses: Vec<Leader>) {
-        responses.retain(|leader| target.borrow().accepts(leader));
-        let current = target.borrow().leader.clone();
-        let Some(leader) = choose(current.as_ref(), &responses) else { return };
-        if current.as_ref().is_none_or(|current| current.term != leader.term || current.url != leader.url) {
-            tracing::info!(
-                holder = leader.holder,
-                term = leader.term,
-                url = leader.url,
-                "switched to new leader"
-            );
+/// Waits until a poll is due.
+async fn wait_for_poll(coverage: &mut watch::Receiver<Coverage>) {
+    loop {
+        coverage
+            .wait_for(|now| *now != Coverage::Confirmed)
+            .await
+            .expect("invariant: the sender outlives the polls");
+        // All nodes lose a master at the same instant, so the pauses have jitter.
+        Backoff::new(LEADER_POLL, LEADER_POLL).wait().await;
+        let patience = Backoff::new(ANNOUNCEMENT_WAIT, ANNOUNCEMENT_WAIT).next_delay();
+        let _ = tokio::time::timeout(patience, coverage.wait_for(|now| *now != Coverage::Unconfirmed)).await;
+        if *coverage.borrow() != Coverage::Confirmed {
+            return;
         }
-        target.send_modify(|target| target.set_leader(leader));
     }
+}
+
+/// Switches to each newer leader that a master announces, and publishes whether that replaces polling.
+async fn follow_announcements(target: &watch::Sender<Target>, coverage: &watch::Sender<Coverage>) {
+    let mut targets = target.subscribe();
+    let mut subscriptions = Subscriptions::new(target.borrow().http.clone());
+    let mut was_ended = false;
+    loop {
+        let known = target.borrow().leader.as_ref().map(Leader::since);
+        let mut newer = subscriptions.leaders();
+        newer.retain(|leader| Some(leader.since()) > known);
+        switch_leader(target, newer);
+
+        let current = targets.borrow_and_update().clone();
+        if !subscriptions.http.is_same(&current.http) {
+            subscriptions = Subscriptions::new(current.http);
+        }
+        subscriptions.update(&current.base);
+        let has_ended = subscriptions.has_ended(&current.base);
+        if has_ended != was_ended {
+            was_ended = has_ended;
+            target.send_modify(|target| target.is_lost = has_ended);
+        }
+        coverage.send_replace(match (&current.leader, current.refusal) {
+            (Some(leader), None) => subscriptions.coverage(&current.base, leader),
+            _ => Coverage::Insufficient,
+        });
+        tokio::select! {
+            () = subscriptions.changed.notified() => {}
+            _ = targets.changed() => {}
+        }
+    }
+}
+
+fn switch_leader(target: &watch::Sender<Target>, mut responses: Vec<Leader>) {
+    responses.retain(|leader| target.borrow().accepts(leader));
+    let current = target.borrow().leader.clone();
+    let Some(leader) = choose(current.as_ref(), &responses) else { return };
+    if current.as_ref().is_none_or(|current| current.term != leader.term || current.url != leader.url) {
+        tracing::info!(
+            holder = leader.holder,
+            term = leader.term,
+            url = leader.url,
+            "switched to new leader"
+        );
+    }
+    target.send_modify(|target| target.set_leader(leader));
 }
 
 /// Combines the authority of `base` with the path and query of `path`.
@@ -446,34 +567,44 @@ impl Service<Request<Body>> for Transport {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let this = self.clone();
-        let Target { http, base, moved, refusal, .. } = this.target.borrow().clone();
-        if let Some(refusal) = refusal {
-            return Box::pin(std::future::ready(Err(refusal.into())));
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        Box::pin(self.clone().send(request))
+    }
+}
+
+impl Transport {
+    async fn send(mut self, mut request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
+        let streams = is_stream(request.uri());
+        if streams {
+            let _ =
+                tokio::time::timeout(SUCCESSOR_WAIT, self.target.wait_for(|target| !target.is_lost)).await;
         }
+        let Target { http, base, moved, deposed, refusal, .. } = self.target.borrow().clone();
+        if let Some(refusal) = refusal {
+            return Err(refusal.into());
+        }
+        let mut switched = if streams {
+            moved.cancelled_owned().boxed()
+        } else {
+            deposed.cancelled_owned().then(|()| tokio::time::sleep(DEPOSED_GRACE)).boxed()
+        };
         let timer = RequestTimer::start(base.authority().map_or("", |host| host.as_str()), &request);
         let exchange = async move {
-            let streams = is_stream(request.uri());
             *request.uri_mut() = rebase(&base, request.uri())?;
-            request.headers_mut().insert(USER_AGENT, this.user_agent.clone());
-            if let Some(bearer) = this.bearer.clone() {
+            request.headers_mut().insert(USER_AGENT, self.user_agent);
+            if let Some(bearer) = self.bearer {
                 request.headers_mut().insert(AUTHORIZATION, bearer);
             }
             let response = http.request(request.map(transport::Body::new));
-            let response = if streams {
-                tokio::select! {
-                    response = response => response,
-                    () = moved.cancelled() => return Err("request canceled: switched to another master".into()),
-                }
-            } else {
-                tokio::time::timeout(this.request_timeout, response).await?
+            let timeout = if streams { Duration::MAX } else { self.request_timeout };
+            let response = tokio::select! {
+                biased;
+                response = tokio::time::timeout(timeout, response) => response??,
+                () = &mut switched => return Err(SWITCHED.into()),
             };
-            let response = response?;
-            let moved = streams.then(|| Box::pin(moved.cancelled_owned()));
-            Ok(response.map(|body| ResponseBody { body, moved }))
+            Ok(response.map(|body| ResponseBody { body, streams, switched: Some(switched) }))
         };
-        Box::pin(exchange.inspect(move |result| timer.finish(result)))
+        exchange.inspect(move |result| timer.finish(result)).await
     }
 }
 
@@ -483,10 +614,12 @@ fn is_stream(uri: &Uri) -> bool {
     })
 }
 
-/// A response body. A streaming body ends when the client switches to another master.
+/// A response body. When the client switches to another master, a stream ends and any other body fails.
 pub struct ResponseBody {
     body: Incoming,
-    moved: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    streams: bool,
+    /// `None` once it has completed.
+    switched: Option<BoxFuture<'static, ()>>,
 }
 
 impl http_body::Body for ResponseBody {
@@ -497,10 +630,9 @@ impl http_body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if let Some(moved) = &mut self.moved
-            && moved.as_mut().poll(cx).is_ready()
-        {
-            return Poll::Ready(None);
+        if self.switched.as_mut().is_none_or(|switched| switched.poll_unpin(cx).is_ready()) {
+            self.switched = None;
+            return Poll::Ready(if self.streams { None } else { Some(Err(SWITCHED.into())) });
         }
         Pin::new(&mut self.body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(Into::into)))
     }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::{Informer, Informers, ObjectKey};
@@ -13,6 +14,9 @@ use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 use crate::util::pod::{condition, is_finished, is_terminating, seconds_between};
+
+const DISRUPTED: Index<Pod> =
+    Index { name: "disrupted", values: |pod| IndexValue::match_if(disrupted_since(pod).is_some()) };
 
 /// The age at which the condition becomes stale, in seconds.
 const STALE_SECONDS: i64 = 120;
@@ -54,6 +58,7 @@ impl Controller for StaleDisruptionController {
     }
 
     fn watch(&self, queue: &Queue) {
+        self.pods.add_index(&DISRUPTED);
         let queue = queue.clone();
         self.pods.on_change(move |change| {
             if let Some(pod) = change.new.as_ref().filter(|pod| disrupted_since(pod).is_some()) {
@@ -63,9 +68,7 @@ impl Controller for StaleDisruptionController {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let pods = self.pods.list();
-        let waiting = pods.iter().filter(|pod| disrupted_since(pod).is_some());
-        waiting.map(|pod| ObjectKey::of(pod.as_ref())).collect()
+        self.pods.find_keys(&DISRUPTED, IndexValue::MATCH)
     }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {

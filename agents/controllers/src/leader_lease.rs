@@ -19,10 +19,10 @@ use crate::framework::expectations::CacheRef;
 const NAMESPACE: &str = "kube-system";
 /// The Lease names. All of them mirror the same leader lease.
 const NAMES: [&str; 3] = ["kube-controller-manager", "kube-scheduler", "xebec-leader"];
-/// The renewal interval. It matches that of node leases, since nothing depends on these objects.
-const RENEWAL: Duration = Duration::from_secs(10);
+/// The renewal interval. Nothing depends on these objects, and each write costs every master two pages of flash.
+const RENEWAL: Duration = Duration::from_secs(60);
 /// The `leaseDurationSeconds` reported to readers.
-const DURATION_SECONDS: i32 = 40;
+const DURATION_SECONDS: i32 = 90;
 
 /// The controller that mirrors the leader lease.
 pub struct LeaderLeaseController {
@@ -126,18 +126,18 @@ mod tests {
     fn holder_acquires_and_renews_the_lease() {
         let spec = |holder: &str, acquired: &str, renewed: &str, transitions: i32| {
             json!({
-                "holderIdentity": holder, "leaseDurationSeconds": 40, "leaseTransitions": transitions,
+                "holderIdentity": holder, "leaseDurationSeconds": 90, "leaseTransitions": transitions,
                 "acquireTime": format!("1970-01-01T00:{acquired}.000000Z"),
                 "renewTime": format!("1970-01-01T00:{renewed}.000000Z"),
             })
         };
-        let created = check(None, 60, Some(spec("master-2", "01:00", "01:00", 0)), 10);
-        check(Some(created.clone()), 64, None, 6);
-        check(Some(created.clone()), 70, Some(spec("master-2", "01:00", "01:10", 0)), 10);
+        let created = check(None, 60, Some(spec("master-2", "01:00", "01:00", 0)), 60);
+        check(Some(created.clone()), 64, None, 56);
+        check(Some(created.clone()), 120, Some(spec("master-2", "01:00", "02:00", 0)), 60);
         // The last renewal is in the future because of clock skew.
-        check(Some(created.clone()), 30, Some(spec("master-2", "01:00", "00:30", 0)), 10);
+        check(Some(created.clone()), 30, Some(spec("master-2", "01:00", "00:30", 0)), 60);
         let mut other = created;
         other["spec"]["holderIdentity"] = json!("master-1");
-        check(Some(other), 61, Some(spec("master-2", "01:01", "01:01", 1)), 10);
+        check(Some(other), 61, Some(spec("master-2", "01:01", "01:01", 1)), 60);
     }
 }

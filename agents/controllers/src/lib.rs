@@ -92,6 +92,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
         member,
         has_scheduler,
     } = config;
+    util::lookup::index_pods(&informers.of());
     let monitors = Arc::new(ResourceMonitors::new(informers.clone()));
     vec![
         Arc::new(service_account::ServiceAccountsController::new(informers)),

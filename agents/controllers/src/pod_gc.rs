@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::{Node, Pod};
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -16,7 +17,12 @@ use serde_json::json;
 use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
+use crate::util::lookup::BY_NODE;
 use crate::util::pod::{force_delete, is_finished, is_terminating, mark_disrupted, node_name};
+
+const FINISHED: Index<Pod> = Index { name: "finished", values: |pod| IndexValue::match_if(is_finished(pod)) };
+const TERMINATING: Index<Pod> =
+    Index { name: "terminating", values: |pod| IndexValue::match_if(is_terminating(pod)) };
 
 /// The maximum number of terminated pods to keep.
 pub const TERMINATED_MAX: usize = 12_500;
@@ -39,6 +45,23 @@ impl PodGcController {
     pub fn new(informers: &Informers) -> PodGcController {
         PodGcController { pods: informers.of(), nodes: informers.of(), missing: Mutex::default() }
     }
+
+    /// Returns the pods that [`plan`] may delete, given the names of the existing `nodes`.
+    fn candidates(&self, nodes: &BTreeSet<String>) -> Vec<Arc<Pod>> {
+        let mut keys = BTreeSet::from_iter(self.pods.find_keys(&TERMINATING, IndexValue::MATCH));
+        let finished = self.pods.find_keys(&FINISHED, IndexValue::MATCH);
+        if finished.len() > TERMINATED_MAX {
+            keys.extend(finished);
+        }
+        let present: BTreeSet<IndexValue> =
+            nodes.iter().map(String::as_str).chain([""]).map(IndexValue::of).collect();
+        for (node, _) in self.pods.index_values(&BY_NODE) {
+            if !present.contains(&node) {
+                keys.extend(self.pods.find_keys(&BY_NODE, node));
+            }
+        }
+        keys.iter().filter_map(|key| self.pods.peek(key)).collect()
+    }
 }
 
 impl Controller for PodGcController {
@@ -51,6 +74,8 @@ impl Controller for PodGcController {
     }
 
     fn watch(&self, queue: &Queue) {
+        self.pods.add_index(&FINISHED);
+        self.pods.add_index(&TERMINATING);
         let queue = queue.clone();
         self.nodes.on_change(move |change| {
             if change.new.is_none() {
@@ -68,12 +93,12 @@ impl Controller for PodGcController {
     }
 
     fn plan(&self, _: &ObjectKey, now: Timestamp) -> Plan {
-        let pods = self.pods.list();
         let all = self.nodes.list();
         let names = |wanted: fn(&Node) -> bool| -> BTreeSet<String> {
             all.iter().filter(|node| wanted(node)).filter_map(|node| node.metadata.name.clone()).collect()
         };
         let (nodes, out_of_service) = (names(|_| true), names(is_out_of_service));
+        let pods = self.candidates(&nodes);
         let mut missing = self.missing.lock();
         let before = std::mem::take(&mut *missing);
         for pod in &pods {

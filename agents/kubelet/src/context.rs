@@ -24,7 +24,10 @@ pub(crate) struct NodeContext {
     pub(crate) events: EventQueue,
     pub(crate) objects: ObjectCache,
     pub(crate) services: Informer<Service>,
+    /// Selects only this node.
     pub(crate) nodes: Informer<Node>,
+    /// All Nodes, with only what routes and their probes need.
+    pub(crate) peers: Informer<Node>,
     pub(crate) info: NodeInfo,
     pub(crate) problem_detector: Option<Arc<Detector>>,
 }

@@ -72,7 +72,7 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     spawn(host("fence-deadlines"), |it, _| it.workers.fence.clone().back_up_enforcer().boxed());
     let network =
         Job::new("pod-network", Impact::Degraded, "check the host's links, routes and kernel modules");
-    spawn(network, |it, task| node::network::run(it.node.clone(), it.node.nodes.clone(), task).boxed());
+    spawn(network, |it, task| node::network::run(it.node.clone(), it.node.peers.clone(), task).boxed());
     spawn(host("problem-detector"), |it, task| {
         node::problems::run(it.node, it.workers.eviction.clone(), it.health, task).boxed()
     });

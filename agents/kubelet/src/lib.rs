@@ -18,7 +18,7 @@
 //! Each layer depends only on the layers listed after it, and on itself.
 //!
 //! - Entry points: `jobs`, `pod_workers` (the sync loop), `server` (logs, exec, port forwarding, metrics), `node`
-//!   (node status, lease and routes) and `shutdown`.
+//!   (node status, lease and routes), `shutdown` and [`hollow`].
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
 //! - Node resources: `eviction`, `fence`, `images`, `volumes`, `stats`, `containerd`, `host_layout`, `cgroups`,
 //!   `devices` and `admission`.
@@ -38,6 +38,7 @@ mod devices;
 mod error;
 mod eviction;
 mod fence;
+pub mod hollow;
 mod host_layout;
 mod images;
 mod jobs;
@@ -179,7 +180,8 @@ async fn serve(
         events,
         objects: ObjectCache::new(client),
         services: informers.of::<Service>(),
-        nodes: informers.of::<Node>(),
+        nodes: informers.selected::<Node>(&format!("metadata.name={}", config.node_name)),
+        peers: informers.projected::<Node>(),
         info: machine::node_info(&machine, allocatable, config.node_ip),
         problem_detector: node::problems::detector(&config),
         config,

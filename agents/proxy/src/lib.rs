@@ -36,4 +36,4 @@ mod sync;
 pub use config::{DnsOverrides, ProxyConfig, Replaced};
 pub use dns::nameservers;
 pub use error::ProxyError;
-pub use sync::{run, teardown};
+pub use sync::{run, start_hollow, teardown};

@@ -179,6 +179,31 @@ pub async fn teardown(dns_listen: Ipv4Addr) -> Result<(), ProxyError> {
     crate::dns::remove_from_loopback(dns_listen).await
 }
 
+/// The objects from which a node's Service rules and DNS records are planned.
+struct Sources {
+    services: Informer<Service>,
+    slices: Informer<EndpointSlice>,
+    pods: Informer<Pod>,
+    nodes: Informer<Node>,
+}
+
+impl Sources {
+    fn new(informers: &Informers, node: &str) -> Sources {
+        Sources {
+            services: informers.of(),
+            slices: informers.projected(),
+            pods: informers.selected(&format!("spec.nodeName={node}")),
+            nodes: informers.selected(&format!("metadata.name={node}")),
+        }
+    }
+}
+
+/// Starts the watches of the proxy of a hollow node, which installs no rules. The upstream counterpart is Kubemark's
+/// hollow proxy.
+pub fn start_hollow(informers: &Informers, node: &str) {
+    Sources::new(informers, node);
+}
+
 struct Syncer {
     config: ProxyConfig,
     services: Informer<Service>,
@@ -210,11 +235,12 @@ impl Syncer {
                 "br_netfilter is unavailable; Service traffic between local pods will be masqueraded"
             );
         }
+        let Sources { services, slices, pods, nodes } = Sources::new(informers, node);
         Syncer {
-            services: informers.of(),
-            slices: informers.of(),
-            pods: informers.selected(&format!("spec.nodeName={node}")),
-            nodes: informers.selected(&format!("metadata.name={node}")),
+            services,
+            slices,
+            pods,
+            nodes,
             has_br_netfilter: seen.is_ok(),
             config,
             dns,

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use client::kube::ResourceExt;
-use client::{Change, ObjectKey};
+use client::{Change, Informer, ObjectKey};
 
+use crate::pod_info::PodInfo;
 use crate::snapshot::{
     ClusterView, NodeView, VolumeView, is_finished, is_waiting, node_name, nominated_node,
 };
@@ -39,14 +40,17 @@ impl Nodes {
     fn remove(&mut self, name: &str) {
         let Some(node) = Arc::make_mut(&mut self.by_name).remove(name) else { return };
         Arc::make_mut(&mut self.with_affinity).remove(name);
-        let pods = node.pods.iter().chain(&node.nominated);
-        self.unknown.extend(pods.map(|pod| (name.to_owned(), ObjectKey::of(pod.as_ref()))));
+        let nominated = node.nominated.iter().map(|pod| ObjectKey::of(pod.as_ref()));
+        let keys = node.pods.iter().map(|pod| pod.key.clone()).chain(nominated);
+        self.unknown.extend(keys.map(|key| (name.to_owned(), key)));
     }
 }
 
 /// The scheduler's view of the cluster. Applying an event twice has no further effect.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct SchedulerCache {
+    /// The cache whose JSON stands in for bound pods.
+    pub(crate) informer: Option<Informer<Pod>>,
     nodes: Nodes,
     namespaces: Arc<BTreeMap<String, Arc<Namespace>>>,
     /// Pending pods and bound pods, including those whose node has not been observed yet.
@@ -57,7 +61,7 @@ pub(crate) struct SchedulerCache {
 
 #[derive(Debug)]
 struct CachedPod {
-    pod: Arc<Pod>,
+    pod: Arc<PodInfo>,
     assumed: Option<Assumed>,
 }
 
@@ -80,8 +84,12 @@ impl SchedulerCache {
         }
         let was_tried = self.tried.remove(&key);
         let Some(pod) = change.new.clone().filter(|pod| !is_finished(pod)) else { return };
-        let mut known = CachedPod { pod, assumed: None };
-        if is_waiting(&known.pod) {
+        let whole = match &self.informer {
+            Some(informer) if node_name(&pod).is_some() => informer.lazy(&pod),
+            _ => pod.clone().into(),
+        };
+        let mut known = CachedPod { pod: PodInfo::new(&pod, whole), assumed: None };
+        if is_waiting(&pod) {
             // Assumptions about an earlier pod with the same name do not carry over.
             if let Some(old) = old.filter(|old| old.pod.metadata.uid == known.pod.metadata.uid) {
                 known.assumed = old.assumed;
@@ -89,10 +97,10 @@ impl SchedulerCache {
                     self.tried.insert(key.clone());
                 }
             }
-        } else if node_name(&known.pod).is_none() {
+        } else if node_name(&pod).is_none() {
             return;
         }
-        known.join(&mut self.nodes);
+        known.join_as(&pod, &mut self.nodes);
         self.pods.insert(key, known);
     }
 
@@ -152,12 +160,12 @@ impl SchedulerCache {
             Arc::make_mut(node).remove(&known.pod);
         }
         self.tried.insert(key.clone());
-        Some((known.pod.clone(), view))
+        Some((known.pod.whole.load(), view))
     }
 
     /// Returns the pending pods that have already had a scheduling attempt.
     pub(crate) fn tried(&self) -> impl Iterator<Item = &Arc<Pod>> {
-        self.tried.iter().filter_map(move |key| self.pods.get(key)).map(|known| &known.pod)
+        self.tried.iter().filter_map(move |key| self.pods.get(key)).map(|known| &*known.pod.whole)
     }
 
     /// Returns a snapshot. Drop it before the cache changes, or the change copies the map of all nodes.
@@ -173,31 +181,39 @@ impl SchedulerCache {
 
 impl CachedPod {
     /// Returns the node to which the pod is bound or assumed.
-    fn placed_on(&self) -> Option<&str> {
+    fn placed_on<'a>(&'a self, pod: &'a Pod) -> Option<&'a str> {
         let assumed = self.assumed.as_ref().map(|assumed| match assumed {
             Assumed::Bound(node) | Assumed::Reserved(node) => node.as_str(),
         });
-        node_name(&self.pod).or(assumed)
+        node_name(pod).or(assumed)
     }
 
     /// Returns the node that accounts for the pod, including a nominated node.
-    fn node(&self) -> Option<&str> {
-        self.placed_on().or_else(|| nominated_node(&self.pod))
+    fn node<'a>(&'a self, pod: &'a Pod) -> Option<&'a str> {
+        self.placed_on(pod).or_else(|| nominated_node(pod))
     }
 
     fn join(&self, nodes: &mut Nodes) {
-        let Some(name) = self.node() else { return };
-        let add = if self.placed_on().is_some() { NodeView::place } else { NodeView::nominate };
-        if !nodes.change(name, |node| add(node, self.pod.clone())) {
-            nodes.unknown.insert((name.to_owned(), ObjectKey::of(self.pod.as_ref())));
+        self.join_as(&self.pod.whole.load(), nodes);
+    }
+
+    /// Adds the pod to its node. `pod` is its decoded form, which the node does not keep once it is bound.
+    fn join_as(&self, pod: &Arc<Pod>, nodes: &mut Nodes) {
+        let Some(name) = self.node(pod) else { return };
+        let add = |node: &mut NodeView| match self.placed_on(pod) {
+            Some(_) => node.place_as(self.pod.clone(), pod.clone()),
+            None => node.nominate(pod.clone()),
+        };
+        if !nodes.change(name, add) {
+            nodes.unknown.insert((name.to_owned(), self.pod.key.clone()));
         }
     }
 
     fn leave(&self, nodes: &mut Nodes) {
-        if let Some(name) = self.node()
+        if let Some(name) = self.node(&self.pod)
             && !nodes.change(name, |node| node.remove(&self.pod))
         {
-            nodes.unknown.remove(&(name.to_owned(), ObjectKey::of(self.pod.as_ref())));
+            nodes.unknown.remove(&(name.to_owned(), self.pod.key.clone()));
         }
     }
 }

@@ -18,6 +18,7 @@ mod cache;
 mod event_handlers;
 mod metrics;
 pub mod plugins;
+pub mod pod_info;
 pub mod preemption;
 mod run;
 pub mod snapshot;

@@ -3,10 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::metrics::{Counter, Gauge, Histogram, Metric, exponential_buckets};
 
 use crate::snapshot::{NAME, is_waiting, node_name};
+
+/// The pods that [`count_pending`] counts.
+pub(crate) const PENDING_PODS: Index<Pod> =
+    Index { name: "pending", values: |pod| IndexValue::match_if(queue_of(pod).is_some()) };
 
 static ATTEMPTS: Metric<Counter, 2> = Metric::new(
     "scheduler_schedule_attempts",

@@ -14,6 +14,7 @@ use jiff::Timestamp;
 
 use crate::algorithm::{Filters, Unschedulable};
 use crate::plugins::node_fit::FilterFailure;
+use crate::pod_info::PodInfo;
 use crate::snapshot::{ClusterView, nominated_node, priority};
 
 /// The reason of a victim's `DisruptionTarget` condition.
@@ -86,7 +87,7 @@ fn ineligible(pod: &Pod, view: &ClusterView, why: &Unschedulable) -> Option<&'st
     }
     let name = nominated_node(pod)?;
     let (node, reasons) = (view.nodes.get(name)?, why.failures.get(name)?);
-    let ends = |other: &Arc<Pod>| priority(other) < priority(pod) && is_preempted(other);
+    let ends = |other: &Arc<PodInfo>| other.priority < priority(pod) && is_preempted(other);
     (can_help(reasons) && node.pods.iter().any(ends))
         .then_some("not eligible due to a terminating pod on the nominated node.")
 }
@@ -119,11 +120,13 @@ fn preemption_on(
     };
     let is_lower = |other: &Pod| priority(other) < priority(filters.pod);
     let lower = |pods: &[Arc<Pod>]| pods.iter().filter(|other| is_lower(other)).cloned().collect::<Vec<_>>();
-    let mut candidates = lower(&node.pods);
+    let may_go = |other: &PodInfo| other.priority < priority(filters.pod);
+    let mut candidates: Vec<Arc<Pod>> =
+        node.pods.iter().filter(|other| may_go(other)).map(|other| Arc::clone(&other.whole)).collect();
     if candidates.is_empty() {
         return Err(vec![FilterFailure::unresolvable("No preemption victims found for incoming pod")]);
     }
-    let mut left = node.without(is_lower);
+    let mut left = node.without(may_go);
     let still = filters.failures_if(&left);
     if !still.is_empty() {
         return Err(still);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::informer::Kind;
+use client::informer::{IndexValue, Kind};
 use client::k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, PersistentVolumeClaim, Pod};
 use client::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams};
@@ -83,9 +83,14 @@ pub async fn run(config: SchedulerConfig) {
     caches.pods.on_change(handler(slot.clone(), LeaderState::pod_changed));
     caches.storage.requeue_on_change(&slot);
     let (pods, lease) = (caches.pods.clone(), config.lease.clone());
+    pods.add_index(&metrics::PENDING_PODS);
     let _scrape_hook = client::metrics::before_scrape(move || {
         let is_leading = lease.borrow().is_some();
-        metrics::count_pending(&if is_leading { pods.list() } else { Vec::new() });
+        metrics::count_pending(&if is_leading {
+            pods.find(&metrics::PENDING_PODS, None, &[IndexValue::MATCH])
+        } else {
+            Vec::new()
+        });
     });
     let client = config.client;
     while_held(config.lease, move |held| lead(caches.clone(), slot.clone(), client(held), held)).await;
@@ -95,6 +100,7 @@ impl Caches {
     /// Creates the leader state and populates it from the informers.
     async fn follow(&self, slot: &Slot, queue: Queue) -> Arc<Mutex<LeaderState>> {
         let state = Arc::new(Mutex::new(LeaderState::new(queue)));
+        state.lock().cluster.informer = Some(self.pods.clone());
         *slot.lock() = Arc::downgrade(&state);
         populate(&state, &self.nodes, LeaderState::node_changed).await;
         populate(&state, &self.namespaces, LeaderState::namespace_changed).await;
@@ -110,11 +116,10 @@ async fn populate<K: Kind>(
     cache: &Informer<K>,
     handle: fn(&mut LeaderState, &Change<K>),
 ) {
-    let keys: Vec<ObjectKey> = cache.list().iter().map(|object| ObjectKey::of(object.as_ref())).collect();
-    for keys in keys.chunks(POPULATE_BATCH) {
+    for keys in cache.keys().chunks(POPULATE_BATCH) {
         {
             let mut state = state.lock();
-            for object in keys.iter().filter_map(|key| cache.get(key)) {
+            for object in keys.iter().filter_map(|key| cache.peek(key)) {
                 handle(&mut state, &Change { old: None, new: Some(object) });
             }
         }

@@ -14,6 +14,8 @@ use client::pod_resources::{
 pub use client::pod_resources::{Resources, requests};
 use client::volume_claims::claim_names;
 
+use crate::pod_info::PodInfo;
+
 /// The `spec.schedulerName` that this scheduler handles.
 pub const NAME: &str = "default-scheduler";
 
@@ -25,7 +27,7 @@ pub struct NodeView {
     /// The node's allocatable resources.
     pub allocatable: Resources,
     /// The unfinished pods that are bound or assumed to the node, sorted by namespace and name.
-    pub pods: Vec<Arc<Pod>>,
+    pub pods: Vec<Arc<PodInfo>>,
     /// The subset of `pods` with inter-pod affinity or anti-affinity.
     pub with_affinity: Vec<Arc<Pod>>,
     /// The pending pods nominated to the node, sorted by namespace and name.
@@ -124,6 +126,11 @@ impl NodeView {
 
     /// Adds a pod to the node.
     pub fn place(&mut self, pod: Arc<Pod>) {
+        self.place_as(PodInfo::new(&pod, pod.clone().into()), pod);
+    }
+
+    /// Adds a pod to the node, which keeps `info` for it.
+    pub(crate) fn place_as(&mut self, info: Arc<PodInfo>, pod: Arc<Pod>) {
         add(&mut self.requested, &effective_requests(&pod));
         let (cpu, memory) = nonzero_requests(&pod);
         self.nonzero_requested.0 = self.nonzero_requested.0.saturating_add(cpu);
@@ -134,7 +141,8 @@ impl NodeView {
         if has_terms(&pod) {
             insert(&mut self.with_affinity, pod.clone());
         }
-        insert(&mut self.pods, pod);
+        let at = self.pods.partition_point(|other| other.key < info.key);
+        self.pods.insert(at, info);
     }
 
     /// Records a pod as nominated to the node.
@@ -145,13 +153,15 @@ impl NodeView {
     /// Removes a pod or its nomination from the node.
     pub fn remove(&mut self, pod: &Pod) {
         take_out(&mut self.nominated, pod);
-        let Some(pod) = take_out(&mut self.pods, pod) else { return };
+        let key = ObjectKey::of(pod);
+        let Ok(at) = self.pods.binary_search_by(|other| other.key.cmp(&key)) else { return };
+        let pod = self.pods.remove(at).whole.load();
         let (cpu, memory) = self.nonzero_requested;
         if self.requested.values().chain([&cpu, &memory]).any(|&sum| sum == i64::MAX) {
             // A total has saturated, so subtraction would be wrong; recompute from the remaining pods.
             let (pods, nominated) = (std::mem::take(&mut self.pods), std::mem::take(&mut self.nominated));
             *self = NodeView { nominated, ..NodeView::new(self.node.clone()) };
-            pods.into_iter().for_each(|pod| self.place(pod));
+            pods.into_iter().for_each(|info| self.place_as(info.clone(), info.whole.load()));
             return;
         }
         subtract(&mut self.requested, &effective_requests(&pod));
@@ -178,7 +188,7 @@ impl NodeView {
 
     /// Returns a copy without the pods selected by `is_removed`.
     #[must_use]
-    pub fn without(&self, is_removed: impl Fn(&Pod) -> bool) -> NodeView {
+    pub fn without(&self, is_removed: impl Fn(&PodInfo) -> bool) -> NodeView {
         let mut node = self.clone();
         self.pods.iter().filter(|pod| is_removed(pod)).for_each(|pod| node.remove(pod));
         node

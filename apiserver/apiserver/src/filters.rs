@@ -265,6 +265,9 @@ impl FilterChain {
             return Box::pin(remote.proxy(&self.server.webhook_client, &self.server.tasks, &call, request))
                 .await;
         }
+        if call.info.is_leader_watch && call.user.name != auth::ANONYMOUS {
+            return Ok(self.server.announcer.watch(&self.server.tasks.stop));
+        }
         let caught_up =
             custom_resources::catch_up(&self.server.custom_resources, &self.server.quorum, &mut call).await;
         let (account, server) = (Arc::clone(&call.account), Arc::clone(&self.server));

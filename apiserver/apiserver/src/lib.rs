@@ -38,6 +38,7 @@ mod handlers;
 mod health;
 mod jobs;
 mod keyed_semaphore;
+mod leader;
 mod listener;
 mod lookup;
 mod metrics;

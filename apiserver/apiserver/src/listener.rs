@@ -97,6 +97,9 @@ impl Tls {
         };
         let mut config = builder.with_cert_resolver(resolver);
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        // The default cache holds the sessions of 128 clients. A ticket carries the client's chain, which is
+        // verified again after every handshake.
+        config.ticketer = rustls::crypto::aws_lc_rs::Ticketer::new()?;
         Ok(Tls { config: Arc::new(config), clients, generation })
     }
 }

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
-use endpoints::leader::{LEADER_PATH, Leader};
+use endpoints::leader::LEADER_PATH;
 use endpoints::status::{Member, Replica, STATUS_PATH, Status};
 use http::header::ACCEPT;
 use http::request::Parts;
@@ -297,18 +297,9 @@ async fn openid_keys(State(server): Shared) -> Response<Body> {
 
 /// Reports the leader lease holder, which agents use to choose a master.
 async fn leader(State(server): Shared) -> Response<Body> {
-    let Some(lease) = server.store.leader_lease() else {
+    let Some(leader) = crate::leader::current(&server.store) else {
         let error = ApiError::service_unavailable("no master is known to hold the leader lease");
         return response::error(&error, Format::JSON);
-    };
-    let leader = Leader {
-        holder: lease.holder.name,
-        member_id: lease.holder.id.0,
-        term: lease.term.0,
-        since_resource_version: lease.since_revision.0.to_string(),
-        url: lease.holder.client_url,
-        expires_in_milliseconds: u64::try_from(lease.remaining.as_millis()).unwrap_or(u64::MAX),
-        is_self: lease.is_self,
     };
     response::value(StatusCode::OK, &json!(leader), Encoding::Json)
 }

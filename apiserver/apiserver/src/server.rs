@@ -36,6 +36,7 @@ use crate::filters::authentication::Peer;
 use crate::flow_control::{FlowControl, Limits, LimitsError};
 use crate::health::Readiness;
 use crate::keyed_semaphore::KeyedSemaphore;
+use crate::leader::Announcer;
 use crate::listener::{Acceptor, TlsConfig};
 use crate::lookup::RegistryLookup;
 use crate::metrics::{Metrics, MetricsSource};
@@ -169,6 +170,7 @@ impl ApiServer {
             openapi_v2: OpenApiV2::default(),
             openapi_v3: OpenApiV3::default(),
             zpages: ZPages::new(registry.now()),
+            announcer: Announcer::new(&config.store),
             quorum: QuorumMonitor::default(),
             readiness: Readiness::new(config.store.clone(), config.health),
             nodes: config.nodes,

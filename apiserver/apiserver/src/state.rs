@@ -20,6 +20,7 @@ use crate::egress::Egress;
 use crate::flow_control::{FlowControl, tenant_of};
 use crate::health::Readiness;
 use crate::keyed_semaphore::KeyedSemaphore;
+use crate::leader::Announcer;
 use crate::lookup::RegistryLookup;
 use crate::metrics::Metrics;
 use crate::node_activity::NodeActivity;
@@ -54,6 +55,7 @@ pub(crate) struct ServerState {
     pub(crate) openapi_v3: OpenApiV3,
     pub(crate) readiness: Readiness,
     pub(crate) zpages: ZPages,
+    pub(crate) announcer: Announcer,
     pub(crate) quorum: QuorumMonitor,
     pub(crate) flow_control: FlowControl,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,

@@ -5,6 +5,19 @@ use serde::{Deserialize, Serialize};
 /// The leader endpoint. Every master serves it without authentication.
 pub const LEADER_PATH: &str = "/xebec/v1/leader";
 
+/// The query with which an authenticated client gets a stream of [`Announcement`]s. Other clients, and those of a
+/// master of 0.3.0, get the plain response.
+pub const WATCH_QUERY: &str = "watch=true";
+
+/// One line of that stream: the state at its start, and then after each change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Announcement {
+    /// The holder, without its remaining time. A brief lapse of the lease may not be announced.
+    pub leader: Option<Leader>,
+    /// The URLs of the API servers of all voters.
+    pub voters: Vec<String>,
+}
+
 /// A master's response from the leader endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -10,3 +10,9 @@ pub mod drill;
 pub mod leader;
 pub mod members;
 pub mod status;
+
+/// The request header with which a list or watch asks for only a part of each object. A master that does not know the
+/// part sends whole objects.
+pub const PROJECTION_HEADER: &str = "xebec-projection";
+/// The part of Nodes and EndpointSlices that workers use. A release that needs more must ask under a new name.
+pub const WORKER_PROJECTION: &str = "worker.v1";

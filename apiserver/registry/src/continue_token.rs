@@ -22,6 +22,8 @@ pub(crate) struct ContinueToken {
     pub(crate) until: Option<i64>,
     /// First key of the next page, relative to the collection prefix.
     pub(crate) start: String,
+    /// Number of objects from `start` on, if the first page has counted them. It is only reported to the client.
+    pub(crate) remaining: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -31,6 +33,8 @@ struct Wire {
     rv: i64,
     until: Option<i64>,
     start: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remaining: Option<u64>,
 }
 
 const VERSION: &str = "meta.k8s.io/v1";
@@ -48,14 +52,21 @@ impl ContinueToken {
 
     /// Returns a 410 error carrying a token that resumes at the same key from the latest revision.
     pub(crate) fn expired(&self) -> ApiError {
-        let inconsistent = ContinueToken { revision: None, until: None, start: self.start.clone() };
+        let inconsistent =
+            ContinueToken { revision: None, until: None, start: self.start.clone(), remaining: None };
         ApiError::expired_continue(Some(&inconsistent.encode()))
     }
 
     /// Encodes the token.
     pub(crate) fn encode(&self) -> String {
         let rv = self.revision.map_or(-1, |revision| i64::try_from(revision.0).unwrap_or(i64::MAX));
-        let wire = Wire { version: VERSION.to_owned(), rv, until: self.until, start: self.start.clone() };
+        let wire = Wire {
+            version: VERSION.to_owned(),
+            rv,
+            until: self.until,
+            start: self.start.clone(),
+            remaining: self.remaining,
+        };
         URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).expect("invariant: the token serializes"))
     }
 
@@ -83,7 +94,7 @@ impl ContinueToken {
         if wire.start.is_empty() {
             return Err(invalid("encoded start key empty (version meta.k8s.io/v1)".into()));
         }
-        Ok(ContinueToken { revision, until: wire.until, start: wire.start })
+        Ok(ContinueToken { revision, until: wire.until, start: wire.start, remaining: wire.remaining })
     }
 }
 
@@ -94,7 +105,7 @@ mod tests {
     #[test]
     fn tokens_round_trip_and_invalid_ones_are_rejected() {
         for (revision, until) in [(Some(Revision(12)), Some(300)), (None, None)] {
-            let token = ContinueToken { revision, until, start: "ns/a\0".into() };
+            let token = ContinueToken { revision, until, start: "ns/a\0".into(), remaining: Some(3) };
             assert_eq!(ContinueToken::decode(&token.encode()), Ok(token));
         }
         for text in ["garbage", "", "e30"] {
@@ -106,7 +117,12 @@ mod tests {
     fn expired_token_yields_an_inconsistent_continue_token() {
         let at = |second| Timestamp::from_second(second).expect("a time");
         let revision = Some(Revision(12));
-        let token = ContinueToken { revision, until: Some(list_expiry(at(0))), start: "ns/a".into() };
+        let token = ContinueToken {
+            revision,
+            until: Some(list_expiry(at(0))),
+            start: "ns/a".into(),
+            remaining: None,
+        };
         assert_eq!((token.is_expired(at(299)), token.is_expired(at(300))), (false, true));
         let expired = token.expired();
         let text = expired.continue_token.as_deref().expect("a token");

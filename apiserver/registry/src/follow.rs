@@ -186,7 +186,7 @@ async fn read_page(
 ) -> Result<Vec<Arc<KeyValue>>, ReadError> {
     let range = rest.last_mut().expect("invariant: a list ends with its last range");
     let page = Range { revision: Some(revision), limit: PAGE, ..Range::now(range.clone()) };
-    let read = store.read(&page, READ_TIMEOUT).await?;
+    let read = store.read_page(&page, READ_TIMEOUT).await?;
     match read.kvs.last() {
         Some(last) if read.more => range.start = keys::successor(&last.key),
         _ => drop(rest.pop()),

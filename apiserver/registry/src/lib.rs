@@ -65,6 +65,7 @@ pub use list::ListPage;
 pub use options::{DeleteOptions, ListOptions, Propagation, ReadAt, WatchFrom, WatchOptions};
 pub use proposals::{Effect, Proposal, Proposals, Tally};
 pub use registry::{Registry, RequestContext, track_fields};
+pub use resources::projection::Projection;
 pub use resources::service_allocator::{DNS_ADDRESS_NUMBER, ServiceRanges};
 pub use update::{Update, UpdatePart};
 pub use watch::{ApiWatch, WatchEvent};

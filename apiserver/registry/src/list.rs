@@ -16,6 +16,7 @@ use crate::keys;
 use crate::options::{ListOptions, ReadAt, WatchFrom, WatchOptions};
 use crate::recent::needs_history;
 use crate::registry::{READ_TIMEOUT, Registry, key_of, namespace_of};
+use crate::resources::projection::Projection;
 use crate::selection::{Selection, YIELD_INTERVAL};
 use crate::selector_index::SelectorIndex;
 use crate::store_errors;
@@ -108,6 +109,7 @@ impl Registry {
         let next = page.next.map(|key| ContinueToken {
             revision: Some(page.revision),
             until: Some(until),
+            remaining: page.remaining,
             start: String::from_utf8_lossy(key.strip_prefix(prefix.as_bytes()).unwrap_or(&key)).into_owned(),
         });
         Ok(ListPage {
@@ -132,11 +134,17 @@ impl Registry {
         token: Option<&ContinueToken>,
     ) -> Result<Scanned, ApiError> {
         let whole = selection.is_whole_collection();
+        let counted = token.and_then(|token| token.remaining);
         let mut items = Vec::new();
         loop {
             let page_limit = if whole && limit > 0 { limit } else { SCAN_PAGE };
             let page = Range { range: range.clone(), revision, limit: page_limit, count_only: false };
-            let result = self.store.read(&page, READ_TIMEOUT).await.map_err(|error| match token {
+            let read = if whole && limit > 0 && counted.is_none() {
+                self.store.read(&page, READ_TIMEOUT)
+            } else {
+                self.store.read_page(&page, READ_TIMEOUT)
+            };
+            let result = read.await.map_err(|error| match token {
                 Some(token) if matches!(error, ReadError::Compacted { .. }) => token.expired(),
                 _ => store_errors::read_error(&error),
             })?;
@@ -149,11 +157,12 @@ impl Registry {
                 }
                 if limit > 0 && items.len() as u64 == limit {
                     let left = result.count.saturating_sub(index as u64 + 1);
+                    let remaining = counted.map_or(left, |counted| counted.saturating_sub(limit));
                     return Ok(Scanned {
                         items,
                         revision: at,
                         next: (left > 0).then(|| keys::successor(&kv.key)),
-                        remaining: (left > 0 && whole).then_some(left),
+                        remaining: (left > 0 && whole).then_some(remaining),
                     });
                 }
                 if !whole && (index + 1).is_multiple_of(YIELD_INTERVAL) {
@@ -180,7 +189,9 @@ impl Registry {
             fields: options.fields.clone(),
             ..ListOptions::default()
         };
-        let selection = self.selection(kind, namespace, &list)?;
+        let mut selection = self.selection(kind, namespace, &list)?;
+        selection.skips_unchanged =
+            options.is_projected && Projection::of(kind).is_some_and(|found| found.is_stable);
         let range = selection.range().clone();
         let index = self.index_for(kind, &selection);
         let mut is_initial_selected = false;

@@ -54,6 +54,8 @@ pub struct WatchOptions {
     pub labels: LabelSelector,
     /// Field selector.
     pub fields: FieldSelector,
+    /// Whether the client gets only the kind's [`crate::Projection`], and needs no update that leaves it unchanged.
+    pub is_projected: bool,
     /// Starting point.
     pub from: WatchFrom,
     /// The watch fails with 410 rather than send events up to this revision.

@@ -4,6 +4,7 @@
 pub(crate) mod custom_resource_definition;
 mod network_policy;
 mod persistent_volume;
+pub(crate) mod projection;
 pub(crate) mod service_allocator;
 
 use apimachinery::GroupResource;

@@ -7,7 +7,7 @@ use apimachinery::ApiError;
 use apimachinery::selector::{FieldSelector, LabelSelector, Operator};
 use component_base::{Cache, Keep};
 use kinds::{Conversion, Kind};
-use store_api::{Key, KeyRange, KeyValue, Revision};
+use store_api::{Event, Key, KeyRange, KeyValue, Revision};
 
 use crate::keys;
 use crate::selector_attributes::{Decoded, SelectorAttributes, Term};
@@ -33,6 +33,8 @@ pub(crate) struct Selection {
     labels: LabelSelector,
     fields: FieldSelector,
     cache: Arc<AttributeCache>,
+    /// Whether a watch omits the updates that leave the kind's projection unchanged.
+    pub(crate) skips_unchanged: bool,
 }
 
 impl Selection {
@@ -55,7 +57,7 @@ impl Selection {
             _ => keys::collection_range(&resource, namespace),
         };
         let (prefix, namespace) = (keys::resource_prefix(&resource), namespace.to_owned());
-        Selection { kind, prefix, namespace, range, labels, fields, cache }
+        Selection { kind, prefix, namespace, range, labels, fields, cache, skips_unchanged: false }
     }
 
     /// Returns the key range to scan, which is a single key if the selectors fix both namespace and name.
@@ -71,7 +73,7 @@ impl Selection {
     /// Returns whether the kind's selector index should serve this selection. A kind with a conversion webhook
     /// has no index, because the webhook's result may change and its failures belong to a request.
     pub(crate) fn is_indexed(&self) -> bool {
-        self.needs_object()
+        (self.needs_object() || self.skips_unchanged)
             && !self.range.is_key()
             && !matches!(self.kind.conversion, Conversion::External(_))
             && self.labels.requirements().len() + self.fields.requirements().len() <= INDEXED_REQUIREMENTS_MAX
@@ -119,6 +121,19 @@ impl Selection {
     /// Returns whether the object with this key and these attributes is selected.
     pub(crate) fn selects(&self, key: &[u8], attributes: &Decoded) -> bool {
         self.range.contains(key) && self.matches_attributes(attributes) && self.matches_key(key)
+    }
+
+    /// Returns whether a watch omits an update of an object that it selects both before and after.
+    pub(crate) fn skips(&self, before: &Decoded, after: &Decoded) -> bool {
+        self.skips_unchanged
+            && matches!((before, after), (Some(before), Some(after)) if before.projected == after.projected)
+    }
+
+    /// Like [`Selection::skips`], for an event of the store.
+    pub(crate) async fn skips_event(&self, event: &Event) -> Result<bool, ApiError> {
+        let (true, Some(previous)) = (self.skips_unchanged, &event.prev) else { return Ok(false) };
+        let before = self.cache.attributes(&self.kind, previous).await?;
+        Ok(self.skips(&before, &self.cache.attributes(&self.kind, &event.kv).await?))
     }
 
     /// Evaluates the selectors. `attributes` is awaited only if the key alone does not decide.

@@ -8,6 +8,7 @@ use kinds::Kind;
 use serde_json::Value;
 use store_api::KeyValue;
 
+use crate::resources::projection::Projection;
 use crate::{codec, convert};
 
 /// The hash of an attribute and its value, such as `app=web`. Terms only narrow down the candidates that a
@@ -52,14 +53,20 @@ pub(crate) struct SelectorAttributes {
     /// The offset at which each string in `text` ends.
     ends: Box<[u32]>,
     fields: usize,
+    /// The kind's projection as JSON, if that is stable. Stored objects have no resourceVersion.
+    pub(crate) projected: Box<str>,
 }
 
 impl SelectorAttributes {
     /// Decodes the attributes of `kv` in the version of `kind`. Fails if the object cannot be converted.
     pub(crate) async fn of(kind: &Kind, kv: &KeyValue) -> Result<Decoded, ApiError> {
+        let projection = Projection::of(kind).filter(|projection| projection.is_stable);
         // Other kinds may select on fields at any depth, and their converters need the whole object.
-        let decoded =
-            if kind.is_builtin() { codec::decode_outline(&kv.value) } else { codec::decode(&kv.value) };
+        let decoded = if kind.is_builtin() && projection.is_none() {
+            codec::decode_outline(&kv.value)
+        } else {
+            codec::decode(&kv.value)
+        };
         let mut object = match decoded {
             Ok(object) => object,
             Err(error) => {
@@ -70,7 +77,11 @@ impl SelectorAttributes {
         if !kind.reads_as_stored() {
             convert::from_storage(kind, std::slice::from_mut(&mut object)).await?;
         }
-        Ok(Some(Arc::new(SelectorAttributes::pack(kind, &object))))
+        let mut attributes = SelectorAttributes::pack(kind, &object);
+        if let Some(projection) = projection {
+            attributes.projected = (projection.apply)(&object).to_string().into();
+        }
+        Ok(Some(Arc::new(attributes)))
     }
 
     fn pack(kind: &Kind, object: &Value) -> SelectorAttributes {
@@ -86,7 +97,12 @@ impl SelectorAttributes {
                 push(value);
             }
         }
-        SelectorAttributes { text: text.into(), ends: ends.into(), fields: kind.selectable_fields.len() }
+        SelectorAttributes {
+            text: text.into(),
+            ends: ends.into(),
+            fields: kind.selectable_fields.len(),
+            projected: Box::default(),
+        }
     }
 
     /// Returns the value of the kind's selectable field at `position`.
@@ -123,7 +139,7 @@ impl SelectorAttributes {
 
     /// Returns the approximate memory usage.
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<SelectorAttributes>() + self.text.len() + size_of_val(&*self.ends)
+        size_of::<SelectorAttributes>() + self.text.len() + self.projected.len() + size_of_val(&*self.ends)
     }
 
     fn string(&self, position: usize) -> &str {

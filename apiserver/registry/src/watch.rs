@@ -62,11 +62,15 @@ pub struct ApiWatch {
     initial_bookmark: Option<Revision>,
     pending: VecDeque<WatchEvent>,
     bookmarks: Option<Interval>,
+    /// Whether the watch looks at the store's progress only for a bookmark. Otherwise each of the nodes' watches, of
+    /// which a master can have tens of thousands, would wake up every second.
+    is_muted: bool,
     /// Revision up to which all events have been queued.
     progress: Revision,
     bookmarked: Revision,
     ends_at: Instant,
     last_bookmark_sent: bool,
+    is_bookmark_due: bool,
 }
 
 enum Source {
@@ -106,7 +110,7 @@ pub(crate) struct WatchStart {
 
 impl ApiWatch {
     pub(crate) fn new(
-        source: Watch,
+        mut source: Watch,
         index: Option<Arc<SelectorIndex>>,
         selection: Selection,
         start: WatchStart,
@@ -116,7 +120,13 @@ impl ApiWatch {
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
             interval
         });
+        // A watch that is behind its index needs the progress to catch up.
+        let is_muted = index.is_none() && start.bookmarks == Some(BOOKMARK_INTERVAL);
+        if is_muted {
+            source.mute_progress();
+        }
         ApiWatch {
+            is_muted,
             source: Ok(Source::Store(source)),
             index,
             selection: Arc::new(selection),
@@ -126,6 +136,7 @@ impl ApiWatch {
             initial_bookmark: start.initial_bookmark.then_some(start.revision),
             pending: VecDeque::new(),
             bookmarks,
+            is_bookmark_due: false,
             progress: start.revision,
             bookmarked: start.revision,
             ends_at: Instant::now() + start.timeout,
@@ -145,6 +156,8 @@ impl ApiWatch {
             initial_bookmark: None,
             pending: VecDeque::new(),
             bookmarks: None,
+            is_muted: false,
+            is_bookmark_due: false,
             progress: Revision(0),
             bookmarked: Revision(0),
             ends_at: Instant::now(),
@@ -207,16 +220,20 @@ impl ApiWatch {
                         return Some(Err(error));
                     }
                 }
+                // The source has just had the chance to report its progress.
+                () = std::future::ready(()), if self.is_bookmark_due => self.push_bookmark(),
                 () = tokio::time::sleep_until(wake_at) => {
                     if wake_at >= self.ends_at {
                         return None;
                     }
                     self.last_bookmark_sent = true;
-                    self.push_bookmark();
+                    self.is_bookmark_due = true;
                 }
                 // The guard keeps idle watches, of which a master has dozens, from waking up with nothing to
                 // send.
-                () = tick(&mut self.bookmarks), if self.progress > self.bookmarked => self.push_bookmark(),
+                () = tick(&mut self.bookmarks), if self.is_muted || self.progress > self.bookmarked => {
+                    self.is_bookmark_due = true;
+                }
             }
         }
     }
@@ -240,6 +257,7 @@ impl ApiWatch {
     }
 
     fn push_bookmark(&mut self) {
+        self.is_bookmark_due = false;
         if let Ok(Source::Index(subscription)) = &self.source {
             self.progress = self.progress.max(subscription.progress());
         }
@@ -305,6 +323,9 @@ async fn translate(
         EventKind::Put if !selection.needs_object() => is_selected,
         _ => selection.matches_change(previous(revision, event)?).await?,
     };
+    if was_selected && is_selected && selection.skips_event(event).await? {
+        return Ok(None);
+    }
     watch_event(revision, event, was_selected, is_selected)
 }
 

@@ -75,6 +75,11 @@ impl Client {
         *self.master.borrow()
     }
 
+    /// Returns the connections to that master.
+    pub(super) fn pool(&self) -> kube::Client {
+        self.pools[self.master()].clone()
+    }
+
     /// Waits until requests no longer go to `master`.
     pub(super) async fn moved_from(&self, master: usize) {
         self.master.subscribe().wait_for(|current| *current != master).await.ok();
@@ -106,11 +111,6 @@ impl Client {
 
     pub(super) async fn get(&self, path: &str) -> Result<Value> {
         decode(self.send(Method::GET, path, JSON, None).await?).await
-    }
-
-    /// Creates an object and returns it.
-    pub(super) async fn create_and_read(&self, path: &str, object: &Value) -> Result<Value> {
-        decode(self.send(Method::POST, path, JSON, Some(object)).await?).await
     }
 
     pub(super) async fn create(&self, path: &str, object: &Value) -> Result<()> {

@@ -1,5 +1,6 @@
 //! The failover workload of `xebec bench scale`: kills the lease holder and measures the recovery.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use super::client::Client;
 use super::hollow_node::Fleet;
 use super::meter::{Interval, Meter, Outcomes};
 
-/// The interval at which agents poll for the lease holder. Here all nodes share one poller.
+/// The interval at which the benchmark's own client polls for the lease holder.
 const LEADER_POLL: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(20);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -40,8 +41,8 @@ pub(super) async fn run(
 ) -> Result<()> {
     let holder = client.switch_to_holder().await.context("no master holds the lease")?;
     meter.forget_processes();
-    fleet.relists.store(0, Ordering::Relaxed);
-    let intervals = ["failover: first write", "failover: resume a watch"].map(Interval::in_background);
+    fleet.lists.store(0, Ordering::Relaxed);
+    let intervals = ["failover: first write", "failover: resume watches"].map(Interval::in_background);
     let ([write_interval, watch_interval], killed) = (intervals, Instant::now());
     let environment = [("HOLDER_NAME", &holder.holder), ("HOLDER_URL", &holder.url)];
     let status = Command::new("sh").args(["-c", command]).envs(environment).status().await?;
@@ -60,18 +61,21 @@ pub(super) async fn run(
     );
 
     let resumed = || -> Vec<Option<Duration>> {
-        let holder = client.master();
-        let after_kill =
-            |(master, at): (usize, Instant)| at.checked_duration_since(killed).filter(|_| master == holder);
-        fleet.watches.lock().iter().map(|watch| watch.and_then(after_kill)).collect()
+        let slowest = |watches: &BTreeMap<String, (u64, Instant)>| {
+            if watches.values().any(|(term, _)| *term == holder.term) {
+                return None;
+            }
+            watches.values().map(|(_, at)| at.duration_since(killed)).max()
+        };
+        fleet.watches.lock().iter().map(slowest).collect()
     };
     while resumed().contains(&None) && killed.elapsed() < RECOVERY_TIMEOUT {
         sleep(LEADER_POLL).await;
     }
     sleep(SETTLE).await;
     let (times, relists, mut outcomes) =
-        (resumed(), fleet.relists.load(Ordering::Relaxed), Outcomes::default());
-    times.iter().for_each(|time| outcomes.record(time.context("a node has no watch on the new holder")));
+        (resumed(), fleet.lists.load(Ordering::Relaxed), Outcomes::default());
+    times.iter().for_each(|time| outcomes.record(time.context("a node lacks a watch on the new holder")));
     (0..relists).for_each(|_| outcomes.record(Err(anyhow!("a node had to relist"))));
     meter.stop(watch_interval, outcomes)?;
     let (count, last) =
@@ -79,7 +83,7 @@ pub(super) async fn run(
     meter.verdict(
         count == times.len() && last <= WATCH_OBJECTIVE && relists == 0,
         &format!(
-            "{count} of {} nodes resumed their watch within {last:.2?} (objective {WATCH_OBJECTIVE:?}); {relists} relists",
+            "{count} of {} nodes resumed their watches within {last:.2?} (objective {WATCH_OBJECTIVE:?}); {relists} relists",
             times.len()
         ),
     );

@@ -1,236 +1,256 @@
-//! A node without containers that loads the control plane as a kubelet does: it watches its own pods, reports them
-//! as running, and renews its Lease. The upstream counterpart is Kubemark's hollow kubelet.
+//! A node without containers or a firewall that loads the control plane with the client code of a worker. The upstream
+//! counterpart is Kubemark's hollow node.
+//!
+//! On Xebec, each has its own certificate and connections. Elsewhere they use the kubeconfig's credentials, and have only
+//! the watches of upstream's kubelet and kube-proxy. Their requests are measured from outside the agents.
 
-use std::collections::BTreeSet;
-use std::convert::Infallible;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
-use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
-use client::k8s_openapi::jiff::Timestamp;
+use anyhow::{Context, Result, anyhow};
+use client::k8s_openapi::ByteString;
+use client::k8s_openapi::api::core::v1::Taint;
+use client::kube::{self, client::Body};
+use client::{ClientTls, ConnectConfig, Connection, Informers, Trust};
+use component_base::Backoff;
+use endpoints::status::{STATUS_PATH, Status};
+use http::{Method, Request, Response};
+use kubelet::hollow::HollowKubelet;
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use tokio::sync::{Semaphore, mpsc};
+use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
-use super::client::{Client, Watch};
-use super::meter::{Outcomes, timed};
+use super::client::Client;
+use super::meter::Outcomes;
 
 /// The key of the label and the taint that reserve a node for one run. The value is the run's namespace.
 pub(super) const RUN_KEY: &str = "bench.xebec.invalid/run";
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-/// The kubelet's default interval between Lease renewals.
+/// The kubelet's default interval between Lease renewals, and a worker's between reads of the CA bundle.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(10);
-/// The number of heartbeats per report of an unchanged node status: five minutes, as in the kubelet.
-const HEARTBEATS_PER_STATUS: u32 = 30;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent heartbeats and watch requests. Each takes a connection, so a stalled server would
-/// otherwise receive two per node. The wait counts as latency.
-const REQUESTS_MAX: usize = 128;
+/// The number of those reads for each one of the list of masters, as in a worker.
+const DISCOVERY_ROUNDS: u32 = 6;
+const CA_BUNDLE: &str = "/xebec/v1/certificates";
+const MASTERS: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
+const SIGNING_REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+const SIGNING_POLL: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// A certificate cannot be revoked, so it lasts little longer than the longest run.
+const CERTIFICATE_SECONDS: u32 = 6 * 3600;
+/// A worker's timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// What a worker learns when it joins.
+pub(super) struct Cluster {
+    ca: String,
+    masters: Vec<http::Uri>,
+}
 
 /// The state that all nodes of a run share.
 pub(super) struct Fleet {
+    nodes: usize,
+    /// `None` on other distributions.
+    pub(super) xebec: Option<Cluster>,
     /// Receives the name of each pod that was reported as running. If `None`, pod status is not reported.
     running: Option<mpsc::Sender<(String, Instant)>>,
-    requests: Semaphore,
     pub(super) heartbeats: Mutex<Outcomes>,
-    /// For each node with an open watch, the index of its master and the time at which it was opened.
-    pub(super) watches: Mutex<Vec<Option<(usize, Instant)>>>,
-    /// The number of watches that could not resume from their last resourceVersion.
-    pub(super) relists: AtomicUsize,
+    /// For each node, when each of its watches was first opened in the latest term, and that term.
+    pub(super) watches: Mutex<Vec<BTreeMap<String, (u64, Instant)>>>,
+    /// The number of pages that the nodes have listed.
+    pub(super) lists: AtomicUsize,
 }
 
 impl Fleet {
-    pub(super) fn new(nodes: usize, running: Option<mpsc::Sender<(String, Instant)>>) -> Arc<Fleet> {
-        Arc::new(Fleet {
+    pub(super) async fn new(
+        client: &Client,
+        nodes: usize,
+        running: Option<mpsc::Sender<(String, Instant)>>,
+    ) -> Result<Arc<Fleet>> {
+        let mut xebec = None;
+        if client.get("/version").await?["gitVersion"]
+            .as_str()
+            .is_some_and(|version| version.contains("+xebec"))
+        {
+            let ca = serde_json::from_value(client.get(CA_BUNDLE).await?["ca"].take())?;
+            let status: Status = serde_json::from_value(client.get(STATUS_PATH).await?)?;
+            let masters =
+                status.members.iter().map(|member| member.client_url.parse()).collect::<Result<_, _>>()?;
+            xebec = Some(Cluster { ca, masters });
+        }
+        let watches = Mutex::new(vec![BTreeMap::new(); nodes]);
+        Ok(Arc::new(Fleet {
+            nodes,
+            xebec,
             running,
-            requests: Semaphore::new(REQUESTS_MAX),
             heartbeats: Mutex::default(),
-            watches: Mutex::new(vec![None; nodes]),
-            relists: AtomicUsize::new(0),
-        })
+            watches,
+            lists: AtomicUsize::new(0),
+        }))
     }
 }
 
-#[derive(Deserialize)]
-struct Event {
-    #[serde(rename = "type")]
-    event_type: String,
-    object: Object,
+/// Passes on the requests of one node, and records them in the [`Fleet`].
+struct Tap {
+    api: kube::Client,
+    connection: Option<Connection>,
+    index: usize,
+    fleet: Arc<Fleet>,
 }
 
-#[derive(Deserialize)]
-struct Object {
-    metadata: Metadata,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    namespace: String,
-    name: String,
-    uid: String,
-    resource_version: String,
+impl Tap {
+    async fn send(self: Arc<Tap>, request: Request<Body>) -> Result<Response<Body>, kube::Error> {
+        let (uri, started) = (request.uri().clone(), Instant::now());
+        let is_heartbeat = request.method() == Method::PUT && uri.path().contains("/leases/");
+        let response = self.api.send(request).await;
+        let outcome = match &response {
+            Ok(response) if response.status().is_success() => Ok(started.elapsed()),
+            Ok(response) => Err(anyhow!("{}: {}", uri.path(), response.status())),
+            Err(error) => Err(anyhow!("{}: {error}", uri.path())),
+        };
+        let parameter = |name: &str| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name));
+        if is_heartbeat {
+            self.fleet.heartbeats.lock().record(outcome);
+        } else if parameter("limit=").is_some() {
+            self.fleet.lists.fetch_add(1, Ordering::Relaxed);
+        } else if parameter("watch=").is_some()
+            && outcome.is_ok()
+            && let Some(holder) = self.connection.as_ref().and_then(Connection::leader)
+        {
+            let collection = format!("{}?{}", uri.path(), parameter("fieldSelector=").unwrap_or_default());
+            let watches = &mut self.fleet.watches.lock()[self.index];
+            if watches.get(&collection).is_none_or(|(term, _)| *term != holder.term) {
+                watches.insert(collection, (holder.term, Instant::now()));
+            }
+        }
+        response
+    }
 }
 
 pub(super) struct HollowNode {
-    client: Client,
-    name: String,
-    index: usize,
-    /// The resourceVersion of the new Node. No pod was bound to it earlier.
-    registered: String,
+    informers: Informers,
+    kubelet: HollowKubelet,
+    namespace: String,
     fleet: Arc<Fleet>,
 }
 
 impl HollowNode {
-    /// Creates the Node and its Lease, and opens the node's pod watch.
+    /// Creates the Node, and starts the watches of its kubelet and proxy.
     pub(super) async fn register(
         client: &Client,
         index: usize,
         fleet: Arc<Fleet>,
-    ) -> Result<(HollowNode, Watch)> {
-        let name = format!("{}-{index}", client.namespace);
-        let size = json!({"cpu": "32", "memory": "128Gi", "pods": "110"});
-        let node = json!({
-            "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name, RUN_KEY: client.namespace}},
-            "spec": {"taints": [{"key": RUN_KEY, "value": client.namespace, "effect": "NoSchedule"}]},
-            "status": {"capacity": size, "allocatable": size, "conditions": [ready_condition()]},
-        });
-        let created = client.create_and_read("/api/v1/nodes", &node).await?["metadata"].take();
-        let Metadata { uid, resource_version: registered, .. } = serde_json::from_value(created)?;
-        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
-        let lease = json!({
-            "metadata": {"name": name, "ownerReferences": [owner]},
-            "spec": {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": MicroTime(Timestamp::now())},
-        });
-        client.create(LEASES, &lease).await?;
-        let node = HollowNode { client: client.clone(), name, index, registered, fleet };
-        let watch = node.watch("").await?;
-        Ok((node, watch))
+    ) -> Result<Arc<HollowNode>> {
+        let namespace = client.namespace.clone();
+        let name = format!("{namespace}-{index}");
+        let connection = match &fleet.xebec {
+            Some(cluster) => Some(connect(client, &name, cluster).await?),
+            None => None,
+        };
+        let api = connection.as_ref().map_or_else(|| client.pool(), Connection::client);
+        let tap = Arc::new(Tap { api, connection, index, fleet: fleet.clone() });
+        let service = tower::service_fn(move |request| tap.clone().send(request));
+        let informers = Informers::hollow(kube::Client::new(service, "default"));
+        let taint = Taint {
+            key: RUN_KEY.to_owned(),
+            value: Some(namespace.clone()),
+            effect: "NoSchedule".to_owned(),
+            time_added: None,
+        };
+        let registered =
+            timeout(START_TIMEOUT, Box::pin(HollowKubelet::register(&informers, &name, taint))).await;
+        let kubelet = registered.context("a node could not list its pods")??;
+        proxy::start_hollow(&informers, &name);
+        Ok(Arc::new(HollowNode { informers, kubelet, namespace, fleet }))
     }
 
-    /// Runs until the future is dropped. `phase` delays the first heartbeat, so that nodes do not send theirs at once.
-    pub(super) async fn run(self, watch: Watch, phase: Duration) {
-        tokio::join!(self.send_heartbeats(phase), self.run_pods(watch));
+    /// Starts the watches that only Xebec's workers have.
+    pub(super) async fn watch_peers(&self) -> Result<()> {
+        proxy::policy::Gate::new(&self.informers);
+        timeout(START_TIMEOUT, HollowKubelet::watch_peers(&self.informers))
+            .await
+            .context("a node could not list the others")
     }
 
-    async fn send_heartbeats(&self, phase: Duration) {
-        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + phase, HEARTBEAT);
-        for count in 1_u32.. {
-            ticks.tick().await;
-            let heartbeat = async {
-                let _permit = self.fleet.requests.acquire().await?;
-                let renewal = json!({"spec": {"renewTime": MicroTime(Timestamp::now())}});
-                self.client.patch(&format!("{LEASES}/{}", self.name), &renewal).await?;
-                if count.is_multiple_of(HEARTBEATS_PER_STATUS) {
-                    let status = json!({"status": {"conditions": [ready_condition()]}});
-                    self.client.patch(&format!("/api/v1/nodes/{}/status", self.name), &status).await?;
-                }
-                Ok(())
-            };
-            let outcome = timed(heartbeat).await;
-            self.fleet.heartbeats.lock().record(outcome);
-        }
-    }
-
-    /// Starts the node's pods. When the watch is interrupted or the client switches masters, the watch resumes after
-    /// the last event or bookmark that was handled.
-    async fn run_pods(&self, first: Watch) {
-        let (mut first, mut resource_version, mut started) =
-            (Some(first), self.registered.clone(), BTreeSet::new());
-        loop {
-            let master = self.client.master();
-            let attempt = async {
-                let watch = match first.take() {
-                    Some(watch) => watch,
-                    None => self.resume(&mut resource_version).await?,
-                };
-                self.fleet.watches.lock()[self.index] = Some((master, Instant::now()));
-                self.follow(watch, &mut resource_version, &mut started).await
-            };
-            let attempt_and_back_off = async {
-                let Err(error) = attempt.await;
-                self.fleet.watches.lock()[self.index] = None;
-                tracing::debug!(node = self.name, %error, "pod watch interrupted; retrying");
-                tokio::time::sleep(RETRY_DELAY).await;
-            };
-            tokio::select! {
-                // Boxed, because the state of a request is large and would be held twice.
-                () = Box::pin(attempt_and_back_off) => {}
-                () = self.client.moved_from(master) => {}
-            }
-        }
-    }
-
-    async fn resume(&self, resource_version: &mut String) -> Result<Watch> {
-        let _permit = self.fleet.requests.acquire().await?;
-        let watch = self.watch(resource_version).await;
-        if watch.as_ref().is_err_and(|error| error.to_string().contains("410 Gone")) {
-            self.relist(resource_version);
-        }
-        watch
-    }
-
-    /// Makes the next watch start with the current state of all pods.
-    fn relist(&self, resource_version: &mut String) {
-        resource_version.clear();
-        self.fleet.relists.fetch_add(1, Ordering::Relaxed);
-    }
-
-    async fn watch(&self, resource_version: &str) -> Result<Watch> {
-        let selector = format!("fieldSelector=spec.nodeName%3D{}", self.name);
-        let path = format!(
-            "/api/v1/pods?watch=1&allowWatchBookmarks=1&{selector}&resourceVersion={resource_version}"
+    /// Runs until the future is dropped.
+    pub(super) async fn run(self: Arc<HollowNode>) {
+        tokio::join!(
+            self.kubelet.send_heartbeats(self.fleet.nodes),
+            self.run_pods(),
+            self.discover_masters()
         );
-        self.client.watch(&path).await
     }
 
-    async fn follow(
-        &self,
-        mut watch: Watch,
-        resource_version: &mut String,
-        started: &mut BTreeSet<String>,
-    ) -> Result<Infallible> {
-        let is_relist = resource_version.is_empty();
-        while let Some(line) = watch.next().await? {
-            let Event { event_type, object: Object { metadata } } = serde_json::from_slice(line)?;
-            match event_type.as_str() {
-                "ERROR" => {
-                    self.relist(resource_version);
-                    bail!("the watch has expired");
-                }
-                "DELETED" => _ = started.remove(&metadata.uid),
-                // The pods of other namespaces, such as those of DaemonSets, must not appear to serve traffic.
-                "ADDED"
-                    if self.fleet.running.is_some()
-                        && metadata.namespace == self.client.namespace
-                        && !started.contains(&metadata.uid) =>
-                {
-                    // The initial events are not ordered by resourceVersion, so a failure here starts over.
-                    if is_relist {
-                        resource_version.clear();
-                    }
-                    let condition = json!({"type": "Ready", "status": "True", "lastTransitionTime": Time(Timestamp::now())});
-                    let status = json!({"status": {"phase": "Running", "conditions": [condition]}});
-                    self.client
-                        .patch(&self.client.namespaced(&format!("pods/{}/status", metadata.name)), &status)
-                        .await?;
-                    started.insert(metadata.uid);
-                    if let Some(running) = &self.fleet.running {
-                        // Only replacements of deleted pods can exceed the capacity.
-                        running.try_send((metadata.name, Instant::now())).ok();
-                    }
-                }
-                _ => {}
-            }
-            *resource_version = metadata.resource_version;
+    async fn run_pods(&self) {
+        let Some(running) = &self.fleet.running else { return };
+        // Only replacements of deleted pods can exceed the capacity.
+        let started = |name: &str| drop(running.try_send((name.to_owned(), Instant::now())));
+        self.kubelet.run_pods(&self.namespace, &started).await;
+    }
+
+    /// Makes the reads with which a worker looks for new CAs and masters.
+    async fn discover_masters(&self) {
+        if self.fleet.xebec.is_none() {
+            return;
         }
-        bail!("the server closed the watch")
+        let read = async |path: &'static str| {
+            self.informers.client().request_text(Request::get(path).body(Vec::new()).ok()?).await.ok()
+        };
+        loop {
+            for _ in 0..DISCOVERY_ROUNDS {
+                tokio::time::sleep(HEARTBEAT).await;
+                read(CA_BUNDLE).await;
+            }
+            read(MASTERS).await;
+        }
     }
 }
 
-fn ready_condition() -> Value {
-    json!({"type": "Ready", "status": "True", "reason": "KubeletReady", "lastHeartbeatTime": Time(Timestamp::now())})
+/// Connects as the node `name`, with a certificate that the administrator approves.
+async fn connect(client: &Client, name: &str, cluster: &Cluster) -> Result<Connection> {
+    let key = KeyPair::generate()?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
+    params.distinguished_name.push(DnType::CommonName, format!("system:node:{name}"));
+    let request = json!({"metadata": {"name": name}, "spec": {
+        "request": ByteString(params.serialize_request(&key)?.pem()?.into_bytes()),
+        "signerName": "kubernetes.io/kube-apiserver-client-kubelet",
+        "usages": ["digital signature", "client auth"],
+        "expirationSeconds": CERTIFICATE_SECONDS,
+    }});
+    client.create(SIGNING_REQUESTS, &request).await?;
+    let path = format!("{SIGNING_REQUESTS}/{name}");
+    let certificate = timeout(START_TIMEOUT, approve(client, &path)).await;
+    client.discard(Method::DELETE, &path).await?;
+    let certificate =
+        certificate.context("a node's certificate was not signed; check that the controllers run")??;
+    let config = ConnectConfig {
+        servers: cluster.masters.clone(),
+        tls: ClientTls {
+            trust: Trust::Ca(cluster.ca.clone()),
+            identity: Some((certificate, key.serialize_pem())),
+        },
+        bearer_token: None,
+        follow_leader: true,
+        leader_floor: 0,
+        user_agent: "xebec-hollow-node".to_owned(),
+        request_timeout: REQUEST_TIMEOUT,
+    };
+    Ok(client::transport::connect(config, START_TIMEOUT).await?)
+}
+
+/// Approves the signing request at `path`, and waits for its certificate.
+async fn approve(client: &Client, path: &str) -> Result<String> {
+    let approved = json!({"type": "Approved", "status": "True", "reason": "Benchmark"});
+    client.patch(&format!("{path}/approval"), &json!({"status": {"conditions": [approved]}})).await?;
+    let mut backoff = SIGNING_POLL;
+    loop {
+        backoff.wait().await;
+        if let Some(certificate) = client.get(path).await?.pointer("/status/certificate") {
+            return Ok(String::from_utf8(serde_json::from_value::<ByteString>(certificate.clone())?.0)?);
+        }
+    }
 }

@@ -15,6 +15,7 @@ use super::hollow_node::{Fleet, HEARTBEAT, HollowNode, RUN_KEY};
 use super::meter::{self, Interval, Meter, Outcomes};
 
 const REGISTRATION_CLIENTS: usize = 16;
+const PEER_LIST_CLIENTS: usize = 4;
 const DEPLOYMENT_REPLICAS: usize = 100;
 const STEADY_WRITES_PER_SECOND: usize = 50;
 const STEADY_READS_PER_SECOND: usize = 10;
@@ -58,17 +59,28 @@ pub(super) async fn run(client: &Client, meter: &mut Meter, plan: &Plan) -> Resu
 async fn workloads(client: &Client, control: &Client, meter: &mut Meter, plan: &Plan) -> Result<()> {
     let first_leader = control.leader().await.ok();
     let (sender, running) = mpsc::channel(plan.pods);
-    let fleet = Fleet::new(plan.nodes, (!plan.preloads).then_some(sender));
-    let (heartbeats, nodes) = (Interval::in_background("node heartbeat"), RefCell::new(JoinSet::new()));
+    let fleet = Fleet::new(control, plan.nodes, (!plan.preloads).then_some(sender)).await?;
+    let tasks = RefCell::new(JoinSet::new());
+    let (heartbeats, nodes) = (Interval::in_background("node heartbeat"), RefCell::new(Vec::new()));
     let register = async |index: usize| {
-        let (node, watch) = HollowNode::register(client, index, fleet.clone()).await?;
-        nodes.borrow_mut().spawn(node.run(watch, HEARTBEAT.mul_f64(index as f64 / plan.nodes as f64)));
+        let node = Box::pin(HollowNode::register(client, index, fleet.clone())).await?;
+        tasks.borrow_mut().spawn(node.clone().run());
+        nodes.borrow_mut().push(node);
         Ok(())
     };
     meter.measure("register a node", REGISTRATION_CLIENTS, plan.nodes, register).await?;
-    ensure!(!nodes.borrow().is_empty(), "no node could be registered");
+    let nodes = nodes.take();
+    ensure!(!nodes.is_empty(), "no node could be registered");
     // Lets the controllers remove the taint that every new node has.
     tokio::time::sleep(HEARTBEAT).await;
+    // Only now, because each new node is an event for all others, and no real cluster grows this fast.
+    if fleet.xebec.is_some() {
+        meter
+            .measure("list the other nodes", PEER_LIST_CLIENTS, nodes.len(), |index| {
+                nodes[index].watch_peers()
+            })
+            .await?;
+    }
 
     let pods = if plan.preloads {
         preload(client, meter, plan).await?

@@ -121,7 +121,8 @@ async fn probe_masters(
         Some(_) => endpoints(store.status().members.iter().map(|(member, _)| member)),
         None => Vec::new(),
     };
-    let is_ready = move |master| readiness::is_ready(master, ca_bundle.current());
+    let prober = readiness::Prober::new(ca_bundle);
+    let is_ready = |master| prober.is_ready(master);
     kubernetes_service::probe_masters(masters, is_ready, ready).await;
 }
 

@@ -11,11 +11,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use client::tls::{ClientTls, Trust};
-use client::transport::{get, request_once};
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::pki::cluster_cas::api_bundle;
-use cluster::pki::reloading::Reloading;
 use component_base::{Backoff, Health, Impact, Job, Task, Tasks};
 use futures::future::join_all;
 use http::StatusCode;
@@ -24,11 +21,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::decision::{Cause, Condition, Peer, Tenure, UNRESPONSIVE_TIME, successor};
 use crate::agents;
+use crate::readiness::Prober;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time in which another master must report that it is ready.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(3);
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The time for which a master that gave up the lease over a failing job refuses to be handed it for that reason.
 const HOLD_OFF: Backoff = Backoff::new(Duration::from_secs(600), Duration::from_secs(2 * 3600));
 
@@ -43,11 +40,11 @@ const HANDOVER: Job = Job::new(
 
 /// Starts the watchdog on the current runtime, which must not be the API server's.
 pub(crate) fn start(config: &MasterConfig, store: Client, tasks: &Tasks) -> Result<()> {
-    let ca = api_bundle(&config.pki)?;
+    let prober = Prober::new(api_bundle(&config.pki)?);
     // A response at any address will do, so that a routing problem is not mistaken for a frozen server.
     let listeners = config.api_addresses.iter().map(|address| format!("https://{address}"));
     let urls = listeners.chain([config.member.client_url.clone()]).collect();
-    let master = LocalMaster { store, ca, urls, health: tasks.health().clone() };
+    let master = LocalMaster { store, prober, urls, health: tasks.health().clone() };
     tasks.spawn(JOB, move |_| watch(master.clone(), master.health.register(HANDOVER)));
     Ok(())
 }
@@ -109,21 +106,15 @@ async fn watch(master: impl Master, handover: Task) {
 #[derive(Clone)]
 struct LocalMaster {
     store: Client,
-    ca: Reloading<String>,
+    prober: Prober,
     urls: BTreeSet<String>,
     health: Health,
 }
 
 impl LocalMaster {
-    async fn probe(&self, url: &str, path: &str) -> Option<(StatusCode, bytes::Bytes)> {
-        let request = get(&url.parse().ok()?, path).ok()?;
-        let tls = ClientTls { trust: Trust::Ca(self.ca.current()), identity: None };
-        request_once(&tls, None, request, RESPONSE_BYTES_MAX).await.ok()
-    }
-
     async fn peer(&self, member: Member) -> Option<Peer> {
         let (status, body) =
-            timeout(TARGET_TIMEOUT, self.probe(&member.client_url, "/readyz?verbose")).await.ok()??;
+            timeout(TARGET_TIMEOUT, self.prober.get(&member.client_url, "/readyz?verbose")).await.ok()??;
         if status != StatusCode::OK {
             return None;
         }
@@ -143,7 +134,7 @@ impl Master for LocalMaster {
 
     async fn responds(&self) -> bool {
         for url in &self.urls {
-            if self.probe(url, "/livez").await.is_some() {
+            if self.prober.get(url, "/livez").await.is_some() {
                 return true;
             }
         }

@@ -25,6 +25,8 @@ const LIFETIME_SECONDS: u32 = 2;
 const RENEW_INTERVAL: Duration = Duration::from_millis(400);
 /// The interval at which the lease is checked, because its renewal after a brief lapse is not signaled.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The same while another master is the holder, whose end is signaled.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of times per term that a redirection is written. The later ones override a delayed write by the
 /// previous holder.
 const REDIRECTIONS_PER_TERM: u32 = 3;
@@ -120,7 +122,8 @@ async fn follow_lease(mechanism: Arc<Mutex<Mechanism>>, store: StoreHandle, task
     let mut changes = store.leader_lease_changes();
     let mut renewed: Option<Instant> = None;
     loop {
-        match store.leader_lease().filter(|lease| lease.is_self && !lease.remaining.is_zero()) {
+        let lease = store.leader_lease();
+        match lease.as_ref().filter(|lease| lease.is_self && !lease.remaining.is_zero()) {
             Some(lease) if renewed.is_none_or(|at| at.elapsed() >= RENEW_INTERVAL) => {
                 renewed = Some(Instant::now());
                 task.report(task.expect_within(STALL_TIME, "the kernel", mechanism.hold(lease.term.0)).await);
@@ -133,10 +136,15 @@ async fn follow_lease(mechanism: Arc<Mutex<Mechanism>>, store: StoreHandle, task
             }
             _ => {}
         }
+        let pause = match renewed {
+            Some(at) => RENEW_INTERVAL.saturating_sub(at.elapsed()),
+            None if lease.is_some_and(|lease| !lease.is_self) => STANDBY_INTERVAL,
+            None => POLL_INTERVAL,
+        };
         tokio::select! {
             () = task.stopping() => break,
             Ok(()) = changes.changed() => {}
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = tokio::time::sleep(pause) => {}
         }
     }
     if renewed.is_some() {

@@ -39,6 +39,12 @@ pub trait Store: Send + Sync + 'static {
     /// Reads from this member's applied state. For an old revision, waits up to `timeout` for the disk.
     async fn read(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError>;
 
+    /// Like [`Store::read`], but may stop counting at the first key beyond the limit, so that a page costs the same
+    /// in a range of any size.
+    async fn read_page(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError> {
+        self.read(range, timeout).await
+    }
+
     /// Evaluates a read-only transaction (see [`Txn::is_read_only`]) against this member's applied state,
     /// without proposing it. Waits like [`Store::read`].
     async fn read_txn(&self, txn: &Txn, timeout: Duration) -> Result<TxnResult, ReadError>;

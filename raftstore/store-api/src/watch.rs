@@ -42,6 +42,9 @@ pub trait WatchSource: Send {
 
     /// See [`Watch::request_progress`]. By default, the periodic progress notification answers the request.
     fn request_progress(&mut self) {}
+
+    /// See [`Watch::mute_progress`].
+    fn mute_progress(&mut self) {}
 }
 
 /// An active watch. Dropping it cancels the watch.
@@ -64,5 +67,11 @@ impl Watch {
     /// further writes, unless it has done so already. The counterpart is etcd's `WatchProgressRequest`.
     pub fn request_progress(&mut self) {
         self.source.request_progress();
+    }
+
+    /// Keeps the periodic progress notification from waking a waiting [`Watch::next`]. A new call still returns the
+    /// latest one.
+    pub fn mute_progress(&mut self) {
+        self.source.mute_progress();
     }
 }

@@ -21,8 +21,11 @@ use crate::voter::Refusal;
 const TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// The time in which a raised timeout falls by half. Stalls that recur within about this time cause no election.
 const HALF_LIFE: Duration = Duration::from_secs(10);
-/// Heartbeats per election timeout. The lease survives the loss of five in a row.
-const HEARTBEATS: u32 = 9;
+/// Heartbeats per election timeout. The lease survives the loss of three in a row. They are most of what an idle
+/// member does.
+const HEARTBEATS: u32 = 6;
+/// Polls per election timeout. A refused poll delays an election until the next one.
+const POLLS: u32 = 9;
 /// How often the time for an election is doubled at most.
 const DOUBLINGS_MAX: u32 = 3;
 /// A longer gap between two ticks means that this process did not run.
@@ -152,8 +155,9 @@ pub struct Timer {
 }
 
 impl Timer {
-    /// The longest time that may pass between two calls of [`Timer::tick`].
-    pub const TICK: Duration = Duration::from_millis(50);
+    /// The longest time that may pass between two calls of [`Timer::tick`]. It just exceeds the shortest interval
+    /// of heartbeats, so that a leader wakes only for those.
+    pub const TICK: Duration = Duration::from_millis(80);
 
     /// Creates the timer of a member that starts at `now`.
     pub fn start(
@@ -211,7 +215,8 @@ impl Timer {
     }
 
     fn interval(&self, now: BootInstant) -> Duration {
-        self.fixed.map_or_else(|| self.timeout(now) / HEARTBEATS, |fixed| fixed.heartbeat)
+        let rounds = if self.leads.is_some() { HEARTBEATS } else { POLLS };
+        self.fixed.map_or_else(|| self.timeout(now) / rounds, |fixed| fixed.heartbeat)
     }
 
     /// Returns the time since this member last knew of a working leader.

@@ -232,6 +232,18 @@ impl View {
         }
     }
 
+    /// Like [`View::read`], but counts at most one key beyond the limit.
+    pub async fn read_page(&self, range: &Range) -> Result<RangeResult, ReadError> {
+        let revision = self.old_revision(range)?.unwrap_or(self.state.revision);
+        let mut page = range.clone();
+        if let Ok(limit @ 1..) = usize::try_from(range.limit)
+            && let Some(end) = self.state.keys_at(&range.range, revision).nth(limit.saturating_add(1))
+        {
+            page.range.end = Some(Key::copy_from_slice(end));
+        }
+        self.read(&page).await
+    }
+
     async fn fetch(&self, refs: &[ValueRef]) -> Result<Vec<Arc<KeyValue>>, HistoryError> {
         Ok(self.archive.fetch(refs).await?.iter().map(Packed::unpack).collect())
     }

@@ -70,6 +70,7 @@ impl WatchHub {
             cursor,
             reported: cursor,
             requested: Revision(0),
+            is_muted: false,
         })))
     }
 
@@ -230,6 +231,8 @@ struct Group {
     range: KeyRange,
     ring: Mutex<Ring>,
     changed: Notify,
+    /// Like `changed`, but also notified of mere progress.
+    progressed: Notify,
 }
 
 #[derive(Debug)]
@@ -256,7 +259,7 @@ impl Ring {
 impl Group {
     fn new(id: u64, range: KeyRange, revision: Revision) -> Group {
         let ring = Ring { items: VecDeque::new(), floor: revision, progress: Revision(0), stopped: None };
-        Group { id, range, ring: Mutex::new(ring), changed: Notify::new() }
+        Group { id, range, ring: Mutex::new(ring), changed: Notify::new(), progressed: Notify::new() }
     }
 
     fn push(&self, revision: Revision, events: Arc<[Event]>) {
@@ -275,11 +278,14 @@ impl Group {
     }
 
     fn progress(&self, revision: Revision) {
-        self.change(|ring| {
-            // Watches that keep up have taken these, and the ring would keep superseded values in memory.
-            ring.prune_below(ring.progress.next());
-            ring.progress = revision;
-        });
+        let mut ring = self.ring.lock();
+        let previous = std::mem::replace(&mut ring.progress, revision);
+        // Watches that keep up have taken these, and the ring would keep superseded values in memory.
+        ring.prune_below(previous.next());
+        drop(ring);
+        if previous != revision {
+            self.progressed.notify_waiters();
+        }
     }
 
     fn reset(&self, revision: Revision) {
@@ -296,6 +302,7 @@ impl Group {
     fn change(&self, change: impl FnOnce(&mut Ring)) {
         change(&mut self.ring.lock());
         self.changed.notify_waiters();
+        self.progressed.notify_waiters();
     }
 }
 
@@ -310,6 +317,7 @@ struct Watcher {
     reported: Revision,
     /// The revision that the consumer has asked to be reported.
     requested: Revision,
+    is_muted: bool,
 }
 
 /// The result of polling the group's ring.
@@ -375,6 +383,11 @@ impl Watcher {
     /// number of revisions.
     fn next_relevant(&mut self, view: &View) -> Option<(Revision, Record)> {
         let range = &self.group.range;
+        // After a failover, every node resumes such a watch of its own Node.
+        if range.is_key() && view.get(&range.start).is_some_and(|kv| kv.mod_revision <= self.cursor) {
+            self.cursor = self.cursor.max(view.revision());
+            return None;
+        }
         for (left, (revision, record)) in
             (0..=SCAN_RECORDS_MAX).rev().zip(view.records_in(self.cursor.next()..))
         {
@@ -403,7 +416,8 @@ impl WatchSource for Watcher {
         let group = Arc::clone(&self.group);
         loop {
             // Register before checking the ring, so that no notification is missed in between.
-            let mut changed = std::pin::pin!(group.changed.notified());
+            let signal = if self.is_muted { &group.changed } else { &group.progressed };
+            let mut changed = std::pin::pin!(signal.notified());
             changed.as_mut().enable();
             // Read before the ring, which then holds every event up to this revision.
             let dispatched = (self.reported < self.requested).then(|| self.groups.lock().revision);
@@ -424,6 +438,10 @@ impl WatchSource for Watcher {
                 },
             }
         }
+    }
+
+    fn mute_progress(&mut self) {
+        self.is_muted = true;
     }
 
     fn request_progress(&mut self) {

@@ -66,6 +66,10 @@ impl<E: Env> Store for LocalStore<E> {
         local::range(&self.components.state, range, timeout).await
     }
 
+    async fn read_page(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError> {
+        local::page(&self.components.state, range, timeout).await
+    }
+
     async fn read_txn(&self, txn: &Txn, timeout: Duration) -> Result<TxnResult, ReadError> {
         local::read_txn(&self.components.state, txn, timeout).await
     }

@@ -51,6 +51,11 @@ impl Client {
         Client(Arc::new(Pool { connections: options.build(PoolConnector(connector)), route }))
     }
 
+    /// Returns whether `other` shares this client's connections.
+    pub fn is_same(&self, other: &Client) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// Sends a request with an absolute URL and returns the response, whatever its status. The caller applies the
     /// timeout.
     pub fn request(

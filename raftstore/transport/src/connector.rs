@@ -63,12 +63,13 @@ pub struct Connector {
     tls: Option<Arc<ClientConfig>>,
     server_name: Option<String>,
     timeout: Option<Duration>,
+    user_timeout: Option<Duration>,
 }
 
 impl Connector {
     /// Creates a connector that has no timeout, and verifies `https` servers with the system's CAs.
     pub fn new(route: Route) -> Connector {
-        Connector { route, tls: None, server_name: None, timeout: None }
+        Connector { route, tls: None, server_name: None, timeout: None, user_timeout: None }
     }
 
     /// Uses `config` for TLS, and rejects `http` URLs, so that a mistyped scheme cannot expose a credential.
@@ -84,6 +85,12 @@ impl Connector {
     /// Limits the time from the name lookup to the end of the TLS handshake.
     pub fn with_timeout(self, timeout: Duration) -> Connector {
         Connector { timeout: Some(timeout), ..self }
+    }
+
+    /// Closes a direct connection whose data the peer's kernel has not acknowledged for `timeout` (RFC 5482). Unlike
+    /// a ping, that costs nothing and does not take a busy server for a dead one.
+    pub fn with_user_timeout(self, timeout: Duration) -> Connector {
+        Connector { user_timeout: Some(timeout), ..self }
     }
 
     /// Opens a connection to the server of `url`. For an `http` URL with an HTTP proxy, the stream ends at the proxy.
@@ -113,7 +120,7 @@ impl Connector {
             (Route::Tunnel(dialer), _) => {
                 dialer(url).await.map_err(|error| Error::Tunnel(describe(&error)))?
             }
-            (_, None) => dial(&address).await?,
+            (_, None) => dial_with(&address, self.user_timeout).await?,
             (_, Some(proxy)) if is_https || is_socks(&proxy) => tunnel(&proxy, &address).await?,
             // Proxies commonly allow `CONNECT` only to port 443, and expect to forward plaintext requests themselves.
             (_, Some(proxy)) => return Ok(Conn { stream: dial_proxy(&proxy).await?.stream, is_proxy: true }),
@@ -138,12 +145,17 @@ impl Connector {
 
 /// Opens a TCP connection to `host:port`, never through a proxy. IPv6 and IPv4 addresses are raced (RFC 8305).
 pub fn dial(address: &str) -> BoxFuture<'static, Result<Stream, Error>> {
+    dial_with(address, None)
+}
+
+fn dial_with(address: &str, user_timeout: Option<Duration>) -> BoxFuture<'static, Result<Stream, Error>> {
     let address = address.to_owned();
     Box::pin(async move {
         let failed = |reason| Error::Dial { address: address.clone(), reason };
         let url = Uri::builder().scheme("http").authority(address.as_str()).path_and_query("/").build();
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
+        tcp.set_tcp_user_timeout(user_timeout);
         let error = match tcp.oneshot(url.map_err(|error| failed(error.to_string()))?).await {
             Ok(stream) => return Ok(Box::new(stream.into_inner()) as Stream),
             Err(error) => error,

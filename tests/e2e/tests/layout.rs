@@ -122,8 +122,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("drill", &["kubeconfig", "client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
-    // Watches a member's directory for a snapshot in progress.
-    ("bench", &["kubeconfig", "client", "store-raft"]),
+    // Watches a member's directory for a snapshot in progress, and runs the agents of hollow nodes.
+    ("bench", &["kubeconfig", "client", "kubelet", "proxy", "store-raft"]),
 ];
 
 /// Leaf crates with shared mechanisms or types, which any other crate may use.

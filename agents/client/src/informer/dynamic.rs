@@ -26,7 +26,7 @@ impl DynamicInformer {
 
     /// Returns the number of cached objects in a namespace.
     pub fn count_in(&self, namespace: &str) -> usize {
-        self.store.list_in(namespace).len()
+        self.store.count_in(namespace)
     }
 
     /// Returns a reference to the cached object with this key, without its `apiVersion` and `kind`.

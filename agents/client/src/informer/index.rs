@@ -18,9 +18,18 @@ impl IndexValue {
         value.hash(&mut hasher);
         IndexValue(hasher.finish())
     }
+
+    /// The only value of an index that lists the objects that meet a condition.
+    pub const MATCH: IndexValue = IndexValue(0);
+
+    /// Returns the values of an object in such an index.
+    pub fn match_if(condition: bool) -> Vec<IndexValue> {
+        if condition { vec![IndexValue::MATCH] } else { Vec::new() }
+    }
 }
 
-/// The definition of an index on objects of kind `K`. A cache builds the index on its first lookup.
+/// The definition of an index on objects of kind `K`. A cache builds the index on its first lookup, unless it was
+/// [added](super::Informer::add_index) before.
 pub struct Index<K> {
     /// The name that identifies the index among those of a cache.
     pub name: &'static str,
@@ -41,6 +50,17 @@ impl Postings {
             }
             self.0.extend(new.iter().map(|value| (*value, key.clone())));
         }
+    }
+
+    /// Returns the distinct values, each with its first key.
+    pub(super) fn firsts(&self) -> Vec<(IndexValue, ObjectKey)> {
+        let mut firsts: Vec<(IndexValue, ObjectKey)> = Vec::new();
+        for (value, key) in &self.0 {
+            if firsts.last().is_none_or(|(last, _)| last != value) {
+                firsts.push((*value, ObjectKey::clone(key)));
+            }
+        }
+        firsts
     }
 
     /// Returns the sorted keys that have all of `values`, in one namespace or in all. The cost follows the

@@ -5,10 +5,12 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use component_base::{Backoff, Impact, Job, Task};
+use endpoints::{PROJECTION_HEADER, WORKER_PROJECTION};
 use futures::AsyncBufReadExt;
 use http::HeaderValue;
 use http::header::ACCEPT_ENCODING;
@@ -34,8 +36,9 @@ pub(super) const JOB: Job = Job::new(
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(75);
 /// The time for which a watch without events must stay open to count as working.
 const WATCH_STABLE_AFTER: Duration = Duration::from_secs(1);
-/// Server-side watch timeout, which bounds how long a stalled stream goes unnoticed.
-const WATCH_TIMEOUT_SECONDS: u32 = 290;
+/// Server-side watch timeout, which bounds how long a stalled stream goes unnoticed. It varies, because a failover
+/// starts the watches of all nodes at once.
+const WATCH_TIMEOUT_SECONDS: RangeInclusive<u32> = 200..=290;
 const LIST_PAGE_SIZE: u32 = 500;
 /// Capacity to which the line buffer shrinks after a large event.
 const LINE_BUFFER_BYTES: usize = 64 * 1024;
@@ -48,6 +51,17 @@ pub(super) struct Collection {
     pub(super) path: String,
     /// An optional field selector.
     pub(super) fields: Option<String>,
+    /// Whether to ask for only the part of each object that workers use.
+    pub(super) is_projected: bool,
+}
+
+impl Collection {
+    fn with_projection(&self, mut request: http::Request<Vec<u8>>) -> http::Request<Vec<u8>> {
+        if self.is_projected {
+            request.headers_mut().insert(PROJECTION_HEADER, HeaderValue::from_static(WORKER_PROJECTION));
+        }
+        request
+    }
 }
 
 /// The next request that the reflector makes.
@@ -161,7 +175,7 @@ impl Reflector {
         params.field_selector.clone_from(&self.collection.fields);
         let mut items: Vec<Box<str>> = Vec::new();
         let resource_version = loop {
-            let response = self.client.request_text(requests.list(&params)?);
+            let response = self.client.request_text(self.collection.with_projection(requests.list(&params)?));
             let body = task.expect_within(RESPONSE_TIME_MAX, "a list", response).await.map_err(Box::new)?;
             let page: Page = serde_json::from_str(&body)?;
             items.extend(page.items.iter().map(|item| item.get().into()));
@@ -177,9 +191,10 @@ impl Reflector {
 
     /// Applies watch events and advances `resource_version` until the watch ends.
     async fn watch(&self, resource_version: &mut String, task: &Task) -> Result<Infallible, ReflectorError> {
-        let mut params = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
+        let mut params = WatchParams::default().timeout(fastrand::u32(WATCH_TIMEOUT_SECONDS));
         params.field_selector.clone_from(&self.collection.fields);
-        let mut request = Request::new(&self.collection.path).watch(&params, resource_version)?;
+        let request = Request::new(&self.collection.path).watch(&params, resource_version)?;
+        let mut request = self.collection.with_projection(request);
         // Compression would buffer events.
         request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         let response = task.expect_within(RESPONSE_TIME_MAX, "a watch", self.client.request_stream(request));

@@ -4,17 +4,38 @@
 //! instantiated per kind.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use component_base::{Cache, Keep};
 use kube::core::ObjectMeta;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use super::decode::{Named, with_transition_times, without_managed_fields};
+use super::decode::{Named, parse_version, with_transition_times, without_managed_fields};
 use super::index::{IndexValue, Postings};
 use super::object::{Kind, ObjectKey};
+
+/// The most objects of an encoded store that are also kept decoded: about 200 MiB of pods, and several times the largest
+/// DaemonSet. A sync that reads more decodes them each time.
+const IN_USE_MAX: usize = 16_384;
+/// A decoded copy is dropped when it has not been read for between one and two of these periods.
+const IN_USE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The form in which a store keeps its objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    Decoded,
+    /// As JSON, and decoded only while they are being read. A decoded pod is six times as large, mostly for fields that
+    /// it does not set.
+    Encoded,
+    /// Not at all.
+    Discarded,
+}
 
 /// A cached object of any kind.
 pub(super) trait AnyObject: Any + Send + Sync {
@@ -45,66 +66,142 @@ pub(super) fn decode<K: Kind>(json: &str) -> Result<Object, serde_json::Error> {
 /// Returns the values under which an object is indexed.
 pub(super) type Indexer = Box<dyn Fn(&Object) -> Vec<IndexValue> + Send + Sync>;
 
+pub(super) fn downcast<K: Kind>(object: Object) -> Arc<K> {
+    let object: Arc<dyn Any + Send + Sync> = object;
+    object.downcast().expect("invariant: a store holds only the type it was created for")
+}
+
+pub(super) fn redecode(decode: Decoder, json: &str) -> Object {
+    decode(json).expect("invariant: JSON is cached only after it has been decoded")
+}
+
+/// One version of an object, in the [`Form`] of its store.
+#[derive(Clone)]
+enum Entry {
+    Decoded(Object),
+    Encoded { json: Arc<str>, version: u64 },
+}
+
+/// The decoded copy of an [`Entry::Encoded`].
+struct InUse {
+    json: Arc<str>,
+    object: Object,
+    was_read: AtomicBool,
+}
+
 /// The objects and their indexes, which change together.
 #[derive(Default)]
 struct Contents {
-    by_key: BTreeMap<Arc<ObjectKey>, Object>,
+    by_key: BTreeMap<Arc<ObjectKey>, Entry>,
     indexes: BTreeMap<&'static str, (Indexer, Postings)>,
 }
 
 impl Contents {
-    /// Sets or removes an object and returns its previous state.
-    fn set(&mut self, key: ObjectKey, new: Option<&Object>) -> Option<Object> {
-        let key =
-            self.by_key.get_key_value(&key).map(|(known, _)| known.clone()).unwrap_or_else(|| Arc::new(key));
-        let old = match new {
-            Some(new) => self.by_key.insert(key.clone(), new.clone()),
-            None => self.by_key.remove(&key),
-        };
-        for (indexer, postings) in self.indexes.values_mut() {
-            let [before, after] = [old.as_ref(), new].map(|object| object.map(&*indexer).unwrap_or_default());
-            postings.update(&key, &before, &after);
-        }
-        old
+    fn in_namespace(&self, namespace: &str) -> impl Iterator<Item = (&Arc<ObjectKey>, &Entry)> {
+        let from = self.by_key.range::<ObjectKey, _>(ObjectKey::new(namespace, "")..);
+        from.take_while(move |(key, _)| key.namespace == namespace)
     }
 }
 
 pub(super) struct Store {
     /// The kind name, for logs.
     kind: String,
-    decode: Decoder,
+    pub(super) decode: Decoder,
+    form: Form,
     objects: RwLock<Contents>,
+    in_use: Cache<Arc<ObjectKey>, Arc<InUse>>,
     handlers: Mutex<Vec<Handler>>,
     /// The resourceVersion that the store is synced to; 0 before the initial list.
     synced_version: watch::Sender<u64>,
 }
 
 impl Store {
-    pub(super) fn new(kind: String, decode: Decoder) -> Store {
+    pub(super) fn new(kind: String, decode: Decoder, form: Form) -> Store {
         Store {
             kind,
             decode,
+            form,
             objects: RwLock::default(),
+            in_use: Cache::new(IN_USE_MAX, Keep::Recent),
             handlers: Mutex::default(),
             synced_version: watch::Sender::new(0),
         }
     }
 
+    /// Drops the decoded copies that are no longer read. Returns only if the store has none.
+    pub(super) async fn expire(&self) {
+        if self.form != Form::Encoded {
+            return;
+        }
+        loop {
+            tokio::time::sleep(IN_USE_PERIOD).await;
+            self.in_use.retain(|copy| copy.was_read.swap(false, Ordering::Relaxed));
+        }
+    }
+
+    /// Returns the object of an entry without counting that as a use.
+    fn load(&self, key: &Arc<ObjectKey>, entry: &Entry) -> Object {
+        match entry {
+            Entry::Decoded(object) => object.clone(),
+            Entry::Encoded { json, .. } => match self.in_use.get(key) {
+                Some(copy) if Arc::ptr_eq(&copy.json, json) => copy.object.clone(),
+                _ => redecode(self.decode, json),
+            },
+        }
+    }
+
+    /// Returns the object of an entry, and keeps it decoded for a while.
+    fn load_and_keep(&self, key: &Arc<ObjectKey>, entry: &Entry) -> Object {
+        let Entry::Encoded { json, .. } = entry else { return self.load(key, entry) };
+        if let Some(copy) = self.in_use.get(key).filter(|copy| Arc::ptr_eq(&copy.json, json)) {
+            copy.was_read.store(true, Ordering::Relaxed);
+            return copy.object.clone();
+        }
+        let object = redecode(self.decode, json);
+        let copy = InUse { json: json.clone(), object: object.clone(), was_read: AtomicBool::new(true) };
+        self.in_use.insert(key.clone(), Arc::new(copy), 1);
+        object
+    }
+
     pub(super) fn get(&self, key: &ObjectKey) -> Option<Object> {
-        self.objects.read().by_key.get(key).cloned()
+        self.objects.read().by_key.get_key_value(key).map(|(key, entry)| self.load_and_keep(key, entry))
+    }
+
+    pub(super) fn peek(&self, key: &ObjectKey) -> Option<Object> {
+        self.objects.read().by_key.get_key_value(key).map(|(key, entry)| self.load(key, entry))
+    }
+
+    /// Returns the JSON of the object with this metadata, if that version is cached as JSON.
+    pub(super) fn json(&self, metadata: &ObjectMeta) -> Option<Arc<str>> {
+        match self.objects.read().by_key.get(&ObjectKey::from_metadata(metadata))? {
+            Entry::Encoded { json, version: version @ 1.. } if *version == version_of(metadata) => {
+                Some(json.clone())
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn keys(&self) -> Vec<ObjectKey> {
+        self.objects.read().by_key.keys().map(|key| ObjectKey::clone(key)).collect()
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.objects.read().by_key.len()
+    }
+
+    pub(super) fn count_in(&self, namespace: &str) -> usize {
+        self.objects.read().in_namespace(namespace).count()
     }
 
     pub(super) fn list(&self) -> Vec<Object> {
-        self.objects.read().by_key.values().cloned().collect()
+        self.objects.read().by_key.iter().map(|(key, entry)| self.load_and_keep(key, entry)).collect()
     }
 
     pub(super) fn list_in(&self, namespace: &str) -> Vec<Object> {
         self.objects
             .read()
-            .by_key
-            .range::<ObjectKey, _>(ObjectKey::new(namespace, "")..)
-            .take_while(|(key, _)| key.namespace == namespace)
-            .map(|(_, object)| object.clone())
+            .in_namespace(namespace)
+            .map(|(key, entry)| self.load_and_keep(key, entry))
             .collect()
     }
 
@@ -115,14 +212,24 @@ impl Store {
         }
         let Contents { by_key, indexes } = &mut *self.objects.write();
         let mut postings = Postings::default();
-        by_key.iter().for_each(|(key, object)| postings.update(key, &[], &indexer(object)));
+        by_key.iter().for_each(|(key, entry)| postings.update(key, &[], &indexer(&self.load(key, entry))));
         indexes.insert(name, (indexer, postings));
     }
 
     pub(super) fn find(&self, index: &str, namespace: Option<&str>, values: &[IndexValue]) -> Vec<Object> {
         let contents = self.objects.read();
         let (_, postings) = &contents.indexes[index];
-        postings.find(namespace, values).into_iter().map(|key| contents.by_key[key].clone()).collect()
+        let keys = postings.find(namespace, values);
+        keys.into_iter().map(|key| self.load_and_keep(key, &contents.by_key[key])).collect()
+    }
+
+    pub(super) fn find_keys(&self, index: &str, value: IndexValue) -> Vec<ObjectKey> {
+        let contents = self.objects.read();
+        contents.indexes[index].1.find(None, &[value]).into_iter().map(|key| ObjectKey::clone(key)).collect()
+    }
+
+    pub(super) fn firsts(&self, index: &str) -> Vec<(IndexValue, ObjectKey)> {
+        self.objects.read().indexes[index].1.firsts()
     }
 
     pub(super) fn synced_version(&self) -> u64 {
@@ -138,8 +245,9 @@ impl Store {
     /// Registers a handler and replays the cached objects to it as additions.
     pub(super) fn add_handler(&self, handler: Handler) {
         let mut handlers = self.handlers.lock();
-        for object in self.list() {
-            handler(None, Some(&object));
+        let entries = self.objects.read().by_key.clone();
+        for (key, entry) in &entries {
+            handler(None, Some(&self.load(key, entry)));
         }
         handlers.push(handler);
     }
@@ -154,10 +262,20 @@ impl Store {
         }
     }
 
-    fn read(&self, object: &str) -> Result<Object, serde_json::Error> {
-        let json = without_managed_fields(object);
-        let json = json.as_deref().unwrap_or(object);
-        (self.decode)(json).or_else(|error| (self.decode)(&with_transition_times(json).ok_or(error)?))
+    fn read(&self, object: &str) -> Result<(Object, Entry), serde_json::Error> {
+        let mut json = without_managed_fields(object).map_or(Cow::Borrowed(object), Cow::Owned);
+        let object = match (self.decode)(&json) {
+            Ok(object) => object,
+            Err(error) => {
+                json = with_transition_times(&json).ok_or(error)?.into();
+                (self.decode)(&json)?
+            }
+        };
+        let entry = match self.form {
+            Form::Encoded => Entry::Encoded { json: json.into(), version: version_of(object.metadata()) },
+            Form::Decoded | Form::Discarded => Entry::Decoded(object.clone()),
+        };
+        Ok((object, entry))
     }
 
     /// Logs an object that failed to decode, and returns its key and resourceVersion.
@@ -172,18 +290,34 @@ impl Store {
         Ok((key, metadata.resource_version))
     }
 
-    fn insert(&self, object: &Object) {
-        let old = self.objects.write().set(key_of(object), Some(object));
-        self.notify(old.as_ref(), Some(object));
+    /// Sets or removes an object and returns its previous state.
+    fn set(&self, contents: &mut Contents, key: ObjectKey, new: Option<&(Object, Entry)>) -> Option<Object> {
+        let known = contents.by_key.get_key_value(&key).map(|(known, _)| known.clone());
+        let key = known.unwrap_or_else(|| Arc::new(key));
+        let old = match new {
+            Some((_, entry)) => contents.by_key.insert(key.clone(), entry.clone()),
+            None => contents.by_key.remove(&key),
+        };
+        let old = old.map(|entry| self.load(&key, &entry));
+        let new = new.map(|(object, _)| object);
+        for (indexer, postings) in contents.indexes.values_mut() {
+            let [before, after] = [old.as_ref(), new].map(|object| object.map(&*indexer).unwrap_or_default());
+            postings.update(&key, &before, &after);
+        }
+        old
     }
 
     /// Removes an object. Handlers receive `last_state`, which may be newer than the cached state.
     fn remove(&self, last_state: &Object) {
-        let was_cached = self.objects.write().set(key_of(last_state), None).is_some();
+        let was_cached = self.set(&mut self.objects.write(), key_of(last_state), None).is_some();
         if was_cached {
             self.notify(Some(last_state), None);
         }
     }
+}
+
+fn version_of(metadata: &ObjectMeta) -> u64 {
+    metadata.resource_version.as_deref().map_or(0, parse_version)
 }
 
 fn key_of(object: &Object) -> ObjectKey {
@@ -193,40 +327,66 @@ fn key_of(object: &Object) -> ObjectKey {
 impl Store {
     /// Replaces the contents with a list taken at `resource_version`.
     pub(super) fn replace(&self, listed: &[Box<str>], resource_version: u64) {
-        let decoded = listed.iter().filter_map(|object| match self.read(object) {
-            Ok(object) => Some(object),
-            // Keep the last state that could be decoded.
-            Err(error) => self.get(&self.report_undecodable(object, &error).ok()?.0),
-        });
-        let current: BTreeMap<ObjectKey, Object> = decoded.map(|object| (key_of(&object), object)).collect();
-        let mut previous = {
-            let mut contents = self.objects.write();
-            let previous = contents.by_key.clone();
-            for key in previous.keys().filter(|key| !current.contains_key(&***key)) {
-                contents.set(ObjectKey::clone(key), None);
-            }
-            for (key, object) in &current {
-                contents.set(key.clone(), Some(object));
-            }
-            previous
-        };
-        for (key, new) in &current {
-            let old = previous.remove(key);
-            let version = &new.metadata().resource_version;
-            if old.as_ref().is_none_or(|old| old.metadata().resource_version != *version) {
-                self.notify(old.as_ref(), Some(new));
-            }
-        }
-        for old in previous.values() {
-            self.notify(Some(old), None);
+        match self.form {
+            Form::Decoded => self.replace_in_batches(listed, usize::MAX),
+            // Readers may see a mix of both lists, as in client-go, but never all objects are decoded at once.
+            Form::Encoded => self.replace_in_batches(listed, 1),
+            Form::Discarded => {}
         }
         self.synced_version.send_replace(resource_version);
     }
 
+    fn replace_in_batches(&self, listed: &[Box<str>], batch_size: usize) {
+        let mut absent: BTreeSet<Arc<ObjectKey>> = self.objects.read().by_key.keys().cloned().collect();
+        let mut batch = Vec::new();
+        let mut push = |change| {
+            batch.push(change);
+            if batch.len() == batch_size {
+                self.apply_listed(std::mem::take(&mut batch));
+            }
+        };
+        for object in listed {
+            match self.read(object) {
+                Ok(new) => {
+                    let key = key_of(&new.0);
+                    absent.remove(&key);
+                    push((key, Some(new)));
+                }
+                // Keep the last state that could be decoded.
+                Err(error) => {
+                    if let Ok((key, _)) = self.report_undecodable(object, &error) {
+                        absent.remove(&key);
+                    }
+                }
+            }
+        }
+        absent.iter().for_each(|key| push((ObjectKey::clone(key), None)));
+        self.apply_listed(batch);
+    }
+
+    /// Sets or removes objects in one step, and then reports those that have changed.
+    fn apply_listed(&self, batch: Vec<(ObjectKey, Option<(Object, Entry)>)>) {
+        let mut changes = Vec::new();
+        let mut contents = self.objects.write();
+        for (key, new) in batch {
+            changes.push([self.set(&mut contents, key, new.as_ref()), new.map(|(object, _)| object)]);
+        }
+        drop(contents);
+        for [old, new] in &changes {
+            let [before, after] = [old, new].map(|state| Some(&state.as_ref()?.metadata().resource_version));
+            if before != after {
+                self.notify(old.as_ref(), new.as_ref());
+            }
+        }
+    }
+
     /// Applies a watch event and returns the object's resourceVersion. An undecodable object is skipped.
     pub(super) fn change(&self, object: &str, is_deleted: bool) -> Result<String, serde_json::Error> {
-        let object = match self.read(object) {
-            Ok(object) => object,
+        if self.form == Form::Discarded {
+            return Ok(serde_json::from_str::<Named>(object)?.metadata.resource_version);
+        }
+        let (object, entry) = match self.read(object) {
+            Ok(read) => read,
             // Keep the last state that could be decoded until the object is deleted.
             Err(error) => {
                 let (key, resource_version) = self.report_undecodable(object, &error)?;
@@ -239,7 +399,8 @@ impl Store {
         if is_deleted {
             self.remove(&object);
         } else {
-            self.insert(&object);
+            let old = self.set(&mut self.objects.write(), key_of(&object), Some(&(object.clone(), entry)));
+            self.notify(old.as_ref(), Some(&object));
         }
         Ok(object.metadata().resource_version.clone().unwrap_or_default())
     }

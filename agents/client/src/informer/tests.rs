@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, Response};
-use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::ResourceExt;
 use kube::client::Body;
@@ -305,4 +305,41 @@ async fn an_index_follows_watch_events_and_relists() {
     let indexed = INDEXED.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!([find(None, &["x"]), find(Some("n"), &["x"]), find(None, &["x", "z"])], ["cd", "", ""]);
     assert_eq!(INDEXED.load(std::sync::atomic::Ordering::Relaxed), indexed, "a lookup examines no object");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_are_whole_but_stay_decoded_only_while_they_are_read() {
+    let pod = |name: &str, version: u64, node: &str| {
+        json!({"metadata": {"name": name, "namespace": "ns", "resourceVersion": version.to_string()},
+               "spec": {"nodeName": node, "containers": [{"name": "c", "args": ["kept"]}]}})
+    };
+    let decoded = |pod: Value| serde_json::from_value::<Pod>(pod).expect("a Pod");
+    let script = Script::default()
+        .then(200, list(2, None, &[pod("a", 1, "x"), pod("b", 2, "x")]))
+        .then(200, "")
+        .then(200, line("ERROR", &json!({"code": 410})))
+        .then(200, list(4, None, &[pod("a", 3, "y")]));
+    let informers = script.informers();
+    let (pods, key) = (informers.of::<Pod>(), ObjectKey::new("ns", "a"));
+    let by_node = Index::<Pod> {
+        name: "node",
+        values: |pod| pod.spec.iter().flat_map(|spec| &spec.node_name).map(IndexValue::of).collect(),
+    };
+    pods.add_index(&by_node);
+    pods.wait_for_version(2).await;
+    let first = pods.get(&key).expect("a pod");
+    let handle = pods.lazy(&first);
+
+    pods.wait_for_version(4).await;
+    assert_eq!(pods.index_values(&by_node), [(IndexValue::of("y"), key.clone())]);
+    assert_eq!(Arc::strong_count(&first), 2, "the cache may keep it, but not the handle");
+    for outdated in [handle, pods.lazy(&first)] {
+        assert_eq!(**outdated, decoded(pod("a", 1, "x")));
+    }
+    let second = pods.get(&key).expect("a pod");
+    assert_eq!(*second, decoded(pod("a", 3, "y")));
+    assert!(Arc::ptr_eq(&second, &pods.list()[0]));
+    tokio::time::sleep(Duration::from_secs(21)).await;
+    assert_eq!(Arc::strong_count(&second), 1);
+    assert_eq!(pods.list(), [second]);
 }

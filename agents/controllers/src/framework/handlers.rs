@@ -25,7 +25,7 @@ pub fn controller_key<O: Kind>(meta: &ObjectMeta) -> Option<ObjectKey> {
 
 /// Returns the keys of all cached objects.
 pub fn keys_of<K: Kind>(informer: &Informer<K>) -> Vec<ObjectKey> {
-    informer.list().iter().map(|object| ObjectKey::of(object.as_ref())).collect()
+    informer.keys()
 }
 
 /// Enqueues the keys that the old and new state of each change map to. Not generic, to limit compile time.

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use client::informer::Kind;
+use client::informer::{Index, IndexValue, Kind};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::kube::Resource;
 use client::{Informer, Informers, ObjectKey};
@@ -41,12 +41,20 @@ impl<O: Workload<P>, P: Kind> Workloads<O, P> {
         Workloads { owners: informers.of(), dependents: informers.of() }
     }
 
+    /// The dependents of workloads of this kind, by the key of the workload.
+    fn by_owner() -> Index<P> {
+        let values =
+            |dependent: &P| controller_key::<O>(dependent.meta()).iter().map(IndexValue::of).collect();
+        Index { name: std::any::type_name::<O>(), values }
+    }
+
     fn caches(&self) -> Vec<CacheRef> {
         vec![CacheRef::new(&self.owners), CacheRef::new(&self.dependents)]
     }
 
     /// Enqueues a workload when it, one of its dependents, or an orphan that it may adopt changes.
     fn watch(&self, queue: &Queue) {
+        self.dependents.add_index(&Self::by_owner());
         enqueue_on_change(&self.owners, queue);
         enqueue_controller_on_change::<O, P>(&self.dependents, queue);
         let (queue, owners) = (queue.clone(), self.owners.clone());
@@ -198,8 +206,12 @@ impl<R: Reconciler> Controller for WorkloadController<R> {
     fn keys(&self) -> Vec<ObjectKey> {
         let mut keys = keys_of(&self.workloads.owners);
         // A deleted workload may have left dependents that need cleanup.
-        let dependents = self.workloads.dependents.list();
-        keys.extend(dependents.iter().filter_map(|dependent| controller_key::<R::Owner>(dependent.meta())));
+        let dependents = &self.workloads.dependents;
+        for (_, one) in dependents.index_values(&Workloads::<R::Owner, R::Dependent>::by_owner()) {
+            keys.extend(
+                dependents.peek(&one).and_then(|dependent| controller_key::<R::Owner>(dependent.meta())),
+            );
+        }
         keys
     }
 

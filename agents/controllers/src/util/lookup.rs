@@ -13,17 +13,38 @@ use client::volume_claims::claim_names;
 
 use crate::util::pod::node_name;
 
+/// Pods by the name of their node, which is empty before they are bound.
+pub const BY_NODE: Index<Pod> = Index { name: "node", values: |pod| vec![IndexValue::of(node_name(pod))] };
+const BY_CLAIM: Index<Pod> =
+    Index { name: "claim", values: |pod| claim_names(pod).iter().map(IndexValue::of).collect() };
+
+fn by_controller<K: Kind>() -> Index<K> {
+    let values = |object: &K| {
+        let controller = object.owner_references().iter().find(|owner| owner.controller == Some(true));
+        vec![IndexValue::of(controller.map(|owner| owner.name.as_str()))]
+    };
+    Index { name: "controller", values }
+}
+
+fn by_label<K: Kind>() -> Index<K> {
+    Index { name: "label", values: |object| object.labels().iter().map(IndexValue::of).collect() }
+}
+
+/// Adds the indexes of these lookups while the cache is empty. Building one later would decode every pod.
+pub fn index_pods(pods: &Informer<Pod>) {
+    for index in [BY_NODE, BY_CLAIM, by_controller(), by_label()] {
+        pods.add_index(&index);
+    }
+}
+
 /// Returns the pods that are bound to a node.
 pub fn pods_on_node(pods: &Informer<Pod>, node: &str) -> Vec<Arc<Pod>> {
-    let index = Index { name: "node", values: |pod: &Pod| vec![IndexValue::of(node_name(pod))] };
-    pods.find(&index, None, &[IndexValue::of(node)])
+    pods.find(&BY_NODE, None, &[IndexValue::of(node)])
 }
 
 /// Returns the pods that have a volume backed by a claim.
 pub fn pods_with_claim(pods: &Informer<Pod>, namespace: &str, claim: &str) -> Vec<Arc<Pod>> {
-    let index =
-        Index { name: "claim", values: |pod: &Pod| claim_names(pod).iter().map(IndexValue::of).collect() };
-    pods.find(&index, Some(namespace), &[IndexValue::of(claim)])
+    pods.find(&BY_CLAIM, Some(namespace), &[IndexValue::of(claim)])
 }
 
 /// Returns the objects whose controller has this name, or with `None` those that have no controller.
@@ -32,11 +53,7 @@ pub fn controlled_by<K: Kind>(
     namespace: &str,
     controller: Option<&str>,
 ) -> Vec<Arc<K>> {
-    let values = |object: &K| {
-        let controller = object.owner_references().iter().find(|owner| owner.controller == Some(true));
-        vec![IndexValue::of(controller.map(|owner| owner.name.as_str()))]
-    };
-    objects.find(&Index { name: "controller", values }, Some(namespace), &[IndexValue::of(controller)])
+    objects.find(&by_controller(), Some(namespace), &[IndexValue::of(controller)])
 }
 
 /// Returns the objects that have all of `labels`.
@@ -49,7 +66,5 @@ pub fn with_labels<K: Kind>(
     if wanted.is_empty() {
         return objects.list_in(namespace);
     }
-    let index =
-        Index { name: "label", values: |object: &K| object.labels().iter().map(IndexValue::of).collect() };
-    objects.find(&index, Some(namespace), &wanted)
+    objects.find(&by_label(), Some(namespace), &wanted)
 }

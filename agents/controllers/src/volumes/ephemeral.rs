@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use client::volume_claims::claim_names;
 use client::{Informer, Informers, ObjectKey};
@@ -15,6 +16,9 @@ use crate::framework::controller_ref::{controller_reference, is_controlled_by};
 use crate::framework::expectations::CacheRef;
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating};
+
+const WITH_EPHEMERAL: Index<Pod> =
+    Index { name: "ephemeral", values: |pod| IndexValue::match_if(has_ephemeral(pod)) };
 
 /// The ephemeral volume controller. Keys identify pods.
 pub struct EphemeralVolumeController {
@@ -49,6 +53,7 @@ impl Controller for EphemeralVolumeController {
     }
 
     fn watch(&self, queue: &Queue) {
+        self.pods.add_index(&WITH_EPHEMERAL);
         let (own, pods) = (queue.clone(), self.pods.clone());
         self.claims.on_change(move |change| {
             // A pod may be waiting for the claim of a previous pod with the same name to be deleted.
@@ -71,8 +76,7 @@ impl Controller for EphemeralVolumeController {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let pods = self.pods.list();
-        pods.iter().filter(|pod| has_ephemeral(pod)).map(|pod| ObjectKey::of(pod.as_ref())).collect()
+        self.pods.find_keys(&WITH_EPHEMERAL, IndexValue::MATCH)
     }
 
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {

@@ -34,7 +34,7 @@ pub(crate) fn detector(config: &KubeletConfig) -> Option<Arc<Detector>> {
 pub(crate) async fn run(node: Arc<NodeContext>, eviction: Arc<EvictionManager>, health: Health, task: Task) {
     let Some(detector) = node.problem_detector.clone() else { return task.finish() };
     let environment = Environment {
-        nodes: node.nodes.clone(),
+        nodes: node.peers.clone(),
         health,
         events: node.events.clone(),
         node: node_ref(&node.config.node_name),

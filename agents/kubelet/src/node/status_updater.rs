@@ -20,7 +20,7 @@ use crate::node::status;
 use crate::pod_workers::worker::WorkerContext;
 
 /// Interval at which an unchanged status is written.
-const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+pub(crate) const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// Poll interval while the node is not ready. It is short so that readiness is reported promptly.
 const UNREADY_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed write.
@@ -85,7 +85,10 @@ pub(crate) async fn run(
             at.elapsed() >= STATUS_REPORT_INTERVAL || !status::is_same(last, &status)
         });
         registered = Some(known);
-        if !due && checked_at.elapsed() >= node.config.node_status_interval {
+        if !due
+            && !status::has_same_conditions(&published, &status)
+            && checked_at.elapsed() >= node.config.node_status_interval
+        {
             // The Node may have been deleted, or marked unreachable by the node lifecycle controller.
             checked_at = Instant::now();
             due = match api.get(&node.config.node_name).await {

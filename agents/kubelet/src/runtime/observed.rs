@@ -145,7 +145,7 @@ fn addresses(response: &cri::PodSandboxStatusResponse) -> Vec<String> {
     })
 }
 
-fn container(sandbox: String, status: cri::ContainerStatus) -> Container {
+pub(crate) fn container(sandbox: String, status: cri::ContainerStatus) -> Container {
     let metadata = status.metadata.unwrap_or_default();
     let annotation = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let message_path = annotation(identity::MESSAGE_PATH);

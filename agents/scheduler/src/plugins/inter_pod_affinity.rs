@@ -8,6 +8,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use client::kube::ResourceExt;
 
 use crate::plugins::node_fit::FilterFailure;
+use crate::pod_info::Selectable;
 use crate::snapshot::{ClusterView, NodeView};
 
 /// Counts per topology domain, keyed by topology key and label value.
@@ -45,8 +46,8 @@ pub fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, Strin
 }
 
 /// Returns whether a term of `owner` matches `other` by namespace and labels.
-fn term_selects(term: &PodAffinityTerm, owner: &Pod, other: &Pod, view: &ClusterView) -> bool {
-    let namespace = other.metadata.namespace.as_deref().unwrap_or_default();
+fn term_selects(term: &PodAffinityTerm, owner: &Pod, other: Selectable<'_>, view: &ClusterView) -> bool {
+    let namespace = other.namespace;
     let listed = term.namespaces.as_deref().unwrap_or_default();
     let is_by_labels = || {
         term.namespace_selector.as_ref().is_some_and(|selector| {
@@ -62,12 +63,12 @@ fn term_selects(term: &PodAffinityTerm, owner: &Pod, other: &Pod, view: &Cluster
 }
 
 /// Applies the term's label selector, and its `matchLabelKeys` and `mismatchLabelKeys` (KEP-3633).
-fn matches_labels(term: &PodAffinityTerm, owner: &Pod, other: &Pod) -> bool {
+fn matches_labels(term: &PodAffinityTerm, owner: &Pod, other: Selectable<'_>) -> bool {
     let same =
-        |key: &String| owner.labels().get(key).is_none_or(|value| other.labels().get(key) == Some(value));
+        |key: &String| owner.labels().get(key).is_none_or(|value| other.labels.get(key) == Some(value));
     let differs =
-        |key: &String| owner.labels().get(key).is_none_or(|value| other.labels().get(key) != Some(value));
-    selects(term.label_selector.as_ref(), other.labels())
+        |key: &String| owner.labels().get(key).is_none_or(|value| other.labels.get(key) != Some(value));
+    selects(term.label_selector.as_ref(), other.labels)
         && term.match_label_keys.iter().flatten().all(same)
         && term.mismatch_label_keys.iter().flatten().all(differs)
 }
@@ -97,7 +98,8 @@ fn count<'a>(
 ) {
     for &node in nodes {
         let Some(domain) = domain(node, &term.topology_key) else { continue };
-        let affected = node.pods.iter().filter(|other| term_selects(term, pod, other, view)).count();
+        let affected =
+            node.pods.iter().filter(|other| term_selects(term, pod, other.selectable(), view)).count();
         if affected > 0 {
             let weight = weight.saturating_mul(i64::try_from(affected).unwrap_or(i64::MAX));
             *domains.entry(domain).or_insert(0) += weight;
@@ -124,15 +126,18 @@ impl<'a> Affinity<'a> {
     /// Computes the state for `pod`.
     pub fn new(pod: &'a Pod, nodes: &[&'a NodeView], view: &ClusterView) -> Affinity<'a> {
         let wanted = required_affinity(pod);
-        let matches_all = |other: &Pod| wanted.iter().all(|term| term_selects(term, pod, other, view));
+        let matches_all =
+            |other: Selectable<'_>| wanted.iter().all(|term| term_selects(term, pod, other, view));
         let mut wanted_near = Domains::new();
         if !wanted.is_empty() {
-            for &node in nodes.iter().filter(|node| node.pods.iter().any(|other| matches_all(other))) {
+            for &node in
+                nodes.iter().filter(|node| node.pods.iter().any(|other| matches_all(other.selectable())))
+            {
                 let domains = wanted.iter().filter_map(|term| domain(node, &term.topology_key));
                 wanted_near.extend(domains.map(|domain| (domain, 1)));
             }
         }
-        let is_first = wanted_near.is_empty() && matches_all(pod);
+        let is_first = wanted_near.is_empty() && matches_all(Selectable::of(pod));
         let mut avoided = Domains::new();
         for term in required_anti_affinity(pod) {
             count(&mut avoided, 1, term, pod, nodes, view);
@@ -142,7 +147,7 @@ impl<'a> Affinity<'a> {
             for other in &node.with_affinity {
                 for term in required_anti_affinity(other) {
                     if let Some(domain) = domain(node, &term.topology_key)
-                        && term_selects(term, other, pod, view)
+                        && term_selects(term, other, Selectable::of(pod), view)
                     {
                         avoiding.insert(domain, 1);
                     }
@@ -187,7 +192,7 @@ pub fn preferences<'a>(pod: &'a Pod, nodes: &[&'a NodeView], view: &ClusterView)
                 preferred(other).chain(required_affinity(other).iter().map(|term| (1, term)))
             {
                 if let Some(domain) = domain(node, &term.topology_key)
-                    && term_selects(term, other, pod, view)
+                    && term_selects(term, other, Selectable::of(pod), view)
                 {
                     *domains.entry(domain).or_insert(0) += weight;
                 }

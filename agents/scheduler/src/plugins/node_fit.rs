@@ -86,7 +86,7 @@ pub fn term_matches(term: &NodeSelectorTerm, node: &NodeView) -> bool {
 }
 
 fn ports(spec: &PodSpec, node: &NodeView) -> Option<FilterFailure> {
-    let others = node.pods.iter().filter_map(|pod| pod.spec.as_ref());
+    let others = node.pods.iter().filter(|pod| pod.has_host_ports).filter_map(|pod| pod.spec.as_ref());
     (!node_fit::has_free_ports(spec, others)).then(|| FilterFailure::resolvable(node_fit::NO_FREE_PORTS))
 }
 

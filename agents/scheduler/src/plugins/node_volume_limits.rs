@@ -25,8 +25,13 @@ pub fn failure(pod: &Pod, node: &NodeView, attachments: &dyn Attachments) -> Opt
     if wanted.is_empty() {
         return None;
     }
-    let mut all: BTreeSet<CsiVolume> =
-        node.pods.iter().flat_map(|pod| volumes_of(pod)).chain(attachments.attached(name)).collect();
+    let mut all: BTreeSet<CsiVolume> = node
+        .pods
+        .iter()
+        .filter(|pod| pod.has_claims)
+        .flat_map(|pod| volumes_of(pod))
+        .chain(attachments.attached(name))
+        .collect();
     // A volume that the node already has needs no slot, even if the node is over its limit.
     wanted.retain(|volume| all.insert(volume.clone()));
     let drivers: BTreeSet<&String> = wanted.iter().map(|volume| &volume.driver).collect();

@@ -5,6 +5,7 @@ use client::kube::ResourceExt;
 
 use crate::plugins::inter_pod_affinity::{Domains, domain, selects};
 use crate::plugins::node_fit::{FilterFailure, is_tolerated, term_matches};
+use crate::pod_info::Selectable;
 use crate::snapshot::{NodeView, controller};
 
 /// Returns whether a node is eligible under the constraint's node inclusion policies, which default to
@@ -55,14 +56,15 @@ impl<'a> Spread<'a> {
         for &node in nodes {
             let Some(domain) = domain(node, &constraint.topology_key) else { continue };
             if counts(constraint, pod, node) {
-                let matching = node.pods.iter().filter(|other| in_group(constraint, pod, other)).count();
+                let matching =
+                    node.pods.iter().filter(|other| in_group(constraint, pod, other.selectable())).count();
                 *domains.entry(domain).or_insert(0) += i64::try_from(matching).unwrap_or(i64::MAX);
             }
         }
         let is_enough =
             constraint.min_domains.is_none_or(|min| domains.len() >= usize::try_from(min).unwrap_or(0));
         let least = if is_enough { domains.values().min().copied().unwrap_or(0) } else { 0 };
-        Spread { constraint, domains, least, is_in_group: in_group(constraint, pod, pod) }
+        Spread { constraint, domains, least, is_in_group: in_group(constraint, pod, Selectable::of(pod)) }
     }
 
     /// Returns the number of matching pods in the node's domain, or `None` if the node lacks the topology
@@ -73,12 +75,11 @@ impl<'a> Spread<'a> {
     }
 }
 
-fn in_group(constraint: &TopologySpreadConstraint, pod: &Pod, other: &Pod) -> bool {
-    let same =
-        |key: &String| pod.labels().get(key).is_none_or(|value| other.labels().get(key) == Some(value));
-    pod.metadata.namespace == other.metadata.namespace
-        && other.metadata.deletion_timestamp.is_none()
-        && selects(constraint.label_selector.as_ref(), other.labels())
+fn in_group(constraint: &TopologySpreadConstraint, pod: &Pod, other: Selectable<'_>) -> bool {
+    let same = |key: &String| pod.labels().get(key).is_none_or(|value| other.labels.get(key) == Some(value));
+    Selectable::of(pod).namespace == other.namespace
+        && !other.is_terminating
+        && selects(constraint.label_selector.as_ref(), other.labels)
         && constraint.match_label_keys.iter().flatten().all(same)
 }
 

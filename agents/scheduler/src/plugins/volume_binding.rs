@@ -154,7 +154,7 @@ pub fn conflicting_claims(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) ->
         modes.iter().any(|mode| mode == "ReadWriteOncePod")
     };
     let is_held = |name: &String| {
-        nodes.iter().flat_map(|node| &node.pods).any(|other| {
+        nodes.iter().flat_map(|node| &node.pods).filter(|other| other.has_claims).any(|other| {
             other.metadata.namespace == pod.metadata.namespace
                 && other.metadata.uid != pod.metadata.uid
                 && claim_names(other).contains(name)

@@ -23,6 +23,8 @@ const BYTES_PER_SEAT: u64 = 100_000;
 const LIST_SEATS_MAX: u64 = 10;
 /// Number of objects from which the average size in a collection is estimated.
 const SAMPLE: u64 = 16;
+/// The latest revision is in memory, so reading it does not wait.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the filter did with a request.
 #[derive(Debug, Default)]
@@ -59,7 +61,8 @@ pub(super) fn open(
     outcome: &mut Outcome,
 ) -> Result<Account, ApiError> {
     let class = outcome.class.insert(server.flow_control.classify(user, info));
-    let is_exempt = class.level.is_exempt() || is_component(user) || auth::is_open_to_anonymous(&info.path);
+    let is_probe = auth::is_open_to_anonymous(&info.path) && !info.is_long_running();
+    let is_exempt = class.level.is_exempt() || is_component(user) || is_probe;
     let account = Account::open(&server.flow_control, Owner::of(user), is_exempt, timeout);
     outcome.is_terminated = account.is_err();
     account
@@ -87,7 +90,7 @@ pub(super) async fn acquire(
     let bytes = if level.is_exempt() {
         0
     } else {
-        listed_bytes(server, &call.catalog, info, &call.query).unwrap_or(0)
+        listed_bytes(server, &call.catalog, info, &call.query).await.unwrap_or(0)
     };
     let request = Request {
         schema: Arc::clone(&schema.name),
@@ -116,8 +119,13 @@ fn takes_seats(info: &RequestInfo) -> bool {
     info.verb == "watch" || !(info.is_long_running() || auth::is_open_to_anonymous(&info.path))
 }
 
-/// Estimates the bytes that a list, or the initial events of a watch, will read.
-fn listed_bytes(server: &ServerState, catalog: &Catalog, info: &RequestInfo, query: &Query) -> Option<u64> {
+/// Estimates the bytes that a list, or the initial events of a watch, will read, as far as that affects its seats.
+async fn listed_bytes(
+    server: &ServerState,
+    catalog: &Catalog,
+    info: &RequestInfo,
+    query: &Query,
+) -> Option<u64> {
     let is_from_start = matches!(query.get("resourceVersion"), None | Some("" | "0"));
     let is_list =
         info.verb == "list" || (info.verb == "watch" && (is_from_start || query.flag("sendInitialEvents")));
@@ -126,10 +134,14 @@ fn listed_bytes(server: &ServerState, catalog: &Catalog, info: &RequestInfo, que
         return Some(server.registry.stored_bytes(kind, &info.namespace, &info.name) as u64);
     }
     let range = Range::now(keys::collection_range(&kind.group_resource(), &info.namespace));
-    let sample = server.store.range_local(&Range { limit: SAMPLE, ..range }).ok()?;
+    let mut page = Range { limit: SAMPLE, ..range };
+    let sample = server.store.read_page(&page, SAMPLE_TIMEOUT).await.ok()?;
     let bytes: usize = sample.kvs.iter().map(|kv| kv.value.len()).sum();
+    let average = bytes.checked_div(sample.kvs.len())?.max(1) as u64;
     let limit = query.get("limit").and_then(|limit| limit.parse().ok()).filter(|limit| *limit > 0);
-    Some(bytes.checked_div(sample.kvs.len())? as u64 * sample.count.min(limit.unwrap_or(u64::MAX)))
+    page.limit = (LIST_SEATS_MAX * BYTES_PER_SEAT).div_ceil(average).min(limit.unwrap_or(u64::MAX));
+    page.count_only = true;
+    Some(average * server.store.read_page(&page, SAMPLE_TIMEOUT).await.ok()?.count.min(page.limit))
 }
 
 #[cfg(test)]

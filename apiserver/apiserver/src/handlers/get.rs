@@ -37,7 +37,7 @@ pub(crate) async fn get(resource: &ResourceRequest<'_>) -> HandlerResult {
 
 pub(crate) async fn list(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?
-        .redacting(resource.policy.redact)
+        .redacting(resource.redaction())
         .sharing(&resource.server.encodings);
     negotiate::check_metadata_kind(&resource.call.headers, true)?;
     let options = list_options(&resource.call.query)?;

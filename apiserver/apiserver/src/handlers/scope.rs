@@ -46,6 +46,21 @@ pub(crate) struct ResourceRequest<'a> {
 }
 
 impl ResourceRequest<'_> {
+    /// Returns whether the client has asked for the workers' projection, and no redaction takes precedence.
+    pub(crate) fn is_projected(&self) -> bool {
+        let asked = self.call.headers.get(endpoints::PROJECTION_HEADER);
+        self.policy.redact.is_none() && asked.is_some_and(|name| name == endpoints::WORKER_PROJECTION)
+    }
+
+    /// Returns what a list or watch shows of each object, if not all of it.
+    pub(crate) fn redaction(&self) -> Option<Redact> {
+        if self.is_projected() {
+            Some(registry::Projection::of(self.kind)?.apply)
+        } else {
+            self.policy.redact
+        }
+    }
+
     /// Returns the namespace in the path, or the empty string for cluster-scoped resources.
     pub(crate) fn namespace(&self) -> &str {
         if self.kind.namespaced() { &self.call.info.namespace } else { "" }

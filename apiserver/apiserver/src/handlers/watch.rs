@@ -44,12 +44,13 @@ const SECONDS_MAX: u64 = 365 * 24 * 3600;
 
 pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     let encoder = Encoder::new(resource.call, resource.kind)?
-        .redacting(resource.policy.redact)
+        .redacting(resource.redaction())
         .sharing(&resource.server.encodings);
     let eager = resource.call.headers.contains_key(EAGER_BOOKMARKS);
     let bookmark_interval = if eager { EAGER_BOOKMARK_INTERVAL } else { BOOKMARK_INTERVAL };
     let mut options = watch_options(&resource.call.query, bookmark_interval)?;
     select_name(&mut options.fields, resource.name())?;
+    options.is_projected = resource.is_projected();
     let server = resource.server;
     // Components of this process have no other server to turn to.
     let needs_quorum = !resource.call.is_in_process;
@@ -289,6 +290,7 @@ fn watch_options(query: &Query, bookmark_interval: Duration) -> Result<WatchOpti
         labels,
         fields,
         from,
+        is_projected: false,
         hidden_until: None,
         initial_bookmark: wants_initial && bookmarks,
         bookmarks: bookmarks.then_some(bookmark_interval),

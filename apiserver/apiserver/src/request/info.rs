@@ -2,6 +2,7 @@
 //! `k8s.io/apiserver/pkg/endpoints/request`.
 
 use apimachinery::selector::FieldSelector;
+use endpoints::leader::{LEADER_PATH, WATCH_QUERY};
 use http::Method;
 
 use crate::request::query::Query;
@@ -36,6 +37,8 @@ pub struct RequestInfo {
     pub rest: String,
     /// Whether the name came from the path.
     pub name_in_path: bool,
+    /// Whether the request is for the stream of the leader endpoint, which is authorized as a `get`.
+    pub is_leader_watch: bool,
 }
 
 impl RequestInfo {
@@ -44,6 +47,7 @@ impl RequestInfo {
         let mut info = RequestInfo {
             path: path.to_owned(),
             verb: method.as_str().to_ascii_lowercase(),
+            is_leader_watch: method == Method::GET && path == LEADER_PATH && query == WATCH_QUERY,
             ..RequestInfo::default()
         };
         let decoded: Vec<String> = path.trim_matches('/').split('/').map(decode_segment).collect();
@@ -121,7 +125,7 @@ impl RequestInfo {
 
     /// Returns whether the request is long-running, and so exempt from the timeout.
     pub fn is_long_running(&self) -> bool {
-        self.verb == "watch" || Methods::of(&self.subresource).is_long_running
+        self.verb == "watch" || self.is_leader_watch || Methods::of(&self.subresource).is_long_running
     }
 
     /// Returns `<plural>` or `<plural>/<subresource>`.

@@ -49,6 +49,7 @@ async fn pages_share_one_revision() {
     let token = first["metadata"]["continue"].as_str().expect("a token");
     let second = api.get(&format!("{CONFIG_MAPS}?limit=2&continue={token}")).await.expect(200);
     assert_eq!(names(&second), "c d");
+    assert_eq!(second["metadata"]["remainingItemCount"], 1);
     assert_eq!(second["metadata"]["resourceVersion"], first["metadata"]["resourceVersion"]);
     let token = second["metadata"]["continue"].as_str().expect("a token");
     let third = api.get(&format!("{CONFIG_MAPS}?limit=2&continue={token}")).await.expect(200);

@@ -44,4 +44,5 @@ mod services;
 mod shared_encodings;
 mod watches;
 mod webhooks;
+mod workers;
 mod zero_values;

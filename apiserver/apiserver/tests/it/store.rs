@@ -96,6 +96,10 @@ impl WatchSource for Breakable {
         }
     }
 
+    fn mute_progress(&mut self) {
+        self.watch.mute_progress();
+    }
+
     fn request_progress(&mut self) {
         self.watch.request_progress();
     }
@@ -138,6 +142,10 @@ impl Store for TestStore {
 
     async fn read(&self, range: &Range, _: Duration) -> Result<RangeResult, ReadError> {
         self.reader.view().read(range).await
+    }
+
+    async fn read_page(&self, range: &Range, _: Duration) -> Result<RangeResult, ReadError> {
+        self.reader.view().read_page(range).await
     }
 
     async fn read_txn(&self, txn: &Txn, _: Duration) -> Result<TxnResult, ReadError> {

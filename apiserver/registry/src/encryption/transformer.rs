@@ -102,6 +102,10 @@ impl Store for Transformer {
         self.decrypt_range(self.raw.read(range, timeout).await?)
     }
 
+    async fn read_page(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError> {
+        self.decrypt_range(self.raw.read_page(range, timeout).await?)
+    }
+
     async fn read_txn(&self, txn: &Txn, timeout: Duration) -> Result<TxnResult, ReadError> {
         let mut result = self.raw.read_txn(txn, timeout).await?;
         self.decrypt_results(&mut result.results)?;
@@ -161,6 +165,10 @@ impl WatchSource for DecryptingWatch {
             *events = decrypted.map_err(|error| WatchError::Stopped(error.to_string()))?;
         }
         Ok(item)
+    }
+
+    fn mute_progress(&mut self) {
+        self.raw.mute_progress();
     }
 
     fn request_progress(&mut self) {

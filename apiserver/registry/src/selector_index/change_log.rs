@@ -32,12 +32,18 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Returns whether the object is selected before and after the change.
+    /// Returns whether the object is selected before and after the change; neither if a watch omits the change.
     pub(super) fn selected(&self, selection: &Selection) -> (bool, bool) {
         let is_selected = |entry: &Option<Entry>| {
             entry.as_ref().is_some_and(|entry| selection.selects(&self.key, &entry.attributes))
         };
-        (is_selected(&self.before), is_selected(&self.after))
+        let selected = (is_selected(&self.before), is_selected(&self.after));
+        if let ((true, true), Some(before), Some(after)) = (selected, &self.before, &self.after)
+            && selection.skips(&before.attributes, &after.attributes)
+        {
+            return (false, false);
+        }
+        selected
     }
 
     fn bytes(&self) -> usize {

@@ -32,15 +32,17 @@ pub(super) const JOB: Job = Job::new(
     "look for `controller process stopped` in the master's log and for `SetAside` Events, which name a bad object",
 )
 .with_grace(KILL_TIMEOUT);
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const START_POLL: Duration = Duration::from_millis(100);
+/// Between two checks, only the process's `RLIMIT_DATA` bounds its memory.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of consecutive checks without a heartbeat after which the process is reported as stalled: 5 s.
-const SILENT_CHECKS_STALLED: u32 = 50;
+const SILENT_CHECKS_STALLED: u32 = 10;
 /// The number after which it is killed: 15 s. Counting checks rather than time keeps a master that was itself paused
 /// from blaming its child.
-const SILENT_CHECKS_KILLED: u32 = 150;
+const SILENT_CHECKS_KILLED: u32 = 30;
 /// A starved process is silent too, and a restart only adds to its work. The number therefore doubles after each such
 /// kill for which no object is to blame, up to two minutes. A healthier master takes the lease long before.
-const SILENT_CHECKS_MAX: u32 = 1200;
+const SILENT_CHECKS_MAX: u32 = 240;
 /// The longest pause is short, because no controllers run meanwhile.
 const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,7 +65,7 @@ impl Supervisor {
     pub(super) async fn run(self, task: Task) {
         // A joining master has no RBAC rules yet. Every informer would log a denial, and hide why the data is late.
         while self.store.status().applied.0 == 0 {
-            if tokio::time::timeout(CHECK_INTERVAL, task.stopping()).await.is_ok() {
+            if tokio::time::timeout(START_POLL, task.stopping()).await.is_ok() {
                 return;
             }
         }

@@ -121,6 +121,11 @@ fn check_reads(mvcc: &Mvcc, model: &Model, rng: &mut SmallRng) {
         count_only: rng.random_bool(0.1),
     };
     assert_eq!(mvcc.view().range(&range), model.range(&range), "{range:?}");
+    let mut page = model.range(&range);
+    if let (Ok(page), 1..) = (&mut page, range.limit) {
+        page.count = page.count.min(range.limit + 1);
+    }
+    assert_eq!(block_on(mvcc.view().read_page(&range)), page, "{range:?}");
 }
 
 /// Asserts that a watch delivers every uncompacted revision as the model predicts.

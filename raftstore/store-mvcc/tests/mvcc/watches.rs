@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
+use futures::FutureExt;
 use store_api::{
     Command, Event, KeyRange, LogIndex, Revision, Term, Watch, WatchError, WatchItem, WatchRequest,
 };
@@ -253,4 +254,21 @@ fn requested_progress_covers_revisions_that_are_not_dispatched_yet() {
     assert_eq!(poll(&mut watch), Some(Ok(WatchItem::Progress(fixture.mvcc.reader().revision()))));
     fixture.hub.publish(late.iter().map(|applied| &applied.effect));
     assert_eq!(poll(&mut watch), None);
+}
+
+#[test]
+fn muted_watch_wakes_for_events_but_not_for_progress() {
+    let mut store = Fixture::new();
+    let mut watch = store.watch(KeyRange::key("k"), None);
+    watch.mute_progress();
+    let mut waiting = Box::pin(watch.next());
+    assert_eq!(waiting.as_mut().now_or_never(), None);
+    store.put("other");
+    store.hub.progress();
+    assert_eq!(waiting.as_mut().now_or_never(), None);
+    store.put("k");
+    assert!(matches!(waiting.now_or_never(), Some(Ok(WatchItem::Events { .. }))));
+    store.put("other");
+    store.hub.progress();
+    assert_eq!(poll(&mut watch), Some(Ok(WatchItem::Progress(Revision(4)))));
 }

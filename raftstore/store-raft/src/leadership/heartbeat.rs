@@ -21,7 +21,7 @@ use crate::leadership::status::Leadership;
 use crate::storage::log_store::last_position;
 
 /// Interval of openraft's own heartbeats, which spread the commit index and find a later term or a shortened log.
-const RAFT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+const RAFT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The completion of something that [`Sender`] started.
 pub(crate) enum Event {

@@ -35,6 +35,24 @@ pub(crate) async fn range<E: Env>(
     }
 }
 
+/// Reads a range from the local state without counting all of its keys.
+pub(crate) async fn page<E: Env>(
+    state: &ReplicaState<E>,
+    range: &Range,
+    timeout: Duration,
+) -> Result<RangeResult, ReadError> {
+    if range.range.is_key() {
+        return self::range(state, range, timeout).await;
+    }
+    if state.stop_reason().is_some() {
+        return Err(stopped_error(state));
+    }
+    state.storage.reader.record_read_txn(1);
+    let view = state.storage.reader.view();
+    let read = Deadline::<E>::after(timeout).limit(view.read_page(range)).await;
+    read.unwrap_or_else(|| Err(ReadError::Unavailable("historical read timed out".to_owned())))
+}
+
 /// Evaluates a read-only transaction against the local state.
 pub(crate) async fn read_txn<E: Env>(
     state: &ReplicaState<E>,

@@ -21,6 +21,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         name: "ha::agents_follow_the_lease_without_listing",
         run: agents_follow_the_lease_without_listing,
     },
+    Scenario {
+        name: "ha::workers_leave_a_frozen_holder_without_polling",
+        run: workers_leave_a_frozen_holder,
+    },
     Scenario { name: "ha::no_address_is_allocated_twice", run: no_address_is_allocated_twice },
 ];
 
@@ -81,6 +85,44 @@ fn containers(kubectl: &Kubectl, app: &str) -> Result<BTreeMap<String, Value>> {
         Ok((pod["metadata"]["name"].as_str().context("missing pod name")?.to_owned(), known))
     });
     containers.collect()
+}
+
+fn workers_leave_a_frozen_holder() -> Result<()> {
+    let cluster = shared()?;
+    let (kubectl, workers) = (cluster.kubectl()?, cluster.workers()?);
+    let timeout = TIMEOUT * 3;
+    for master in MASTERS {
+        cluster.wait_ready(master, timeout)?;
+    }
+    let (holder, old_term) = eventually("a worker does not poll the holder", timeout, || {
+        let holder = cluster.holder()?;
+        let user = format!("system:node:{}", workers[0]);
+        let polls = || -> Result<u64> {
+            let metrics = kubectl.at(&holder).ok(&["get", "--raw", "/metrics"])?;
+            let counted =
+                metrics.lines().filter(|line| line.contains(",resource=\"\"") && line.contains(&user));
+            Ok(counted.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
+        };
+        let (old_term, before) = (term(&kubectl.at(&holder))?, polls()?);
+        std::thread::sleep(Duration::from_secs(2));
+        // A read of the CA bundle has the same labels.
+        ensure!(before > 0 && polls()? <= before + 1, "it still does");
+        ensure!(cluster.holder()? == holder, "the lease has moved");
+        Ok((holder, old_term))
+    })?;
+    cluster.pause(&holder)?;
+    let frozen = Instant::now();
+    let moved = eventually("every worker follows the new holder", timeout, || {
+        for worker in &workers {
+            ensure!(followed_term(&cluster, worker)? > old_term, "{worker} does not");
+        }
+        Ok(frozen.elapsed())
+    });
+    cluster.signal(&holder, "CONT")?;
+    let moved = moved?;
+    // Pings alone would take at least 12 s.
+    ensure!(!is_acceptance() || moved < Duration::from_secs(5), "the workers moved after {moved:?}");
+    cluster.wait_ready(&holder, timeout)
 }
 
 fn agents_follow_the_lease_without_listing() -> Result<()> {

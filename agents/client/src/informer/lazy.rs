@@ -1,0 +1,43 @@
+//! A handle to a cached object that does not keep it decoded.
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+
+use super::object::Kind;
+use super::store::{Decoder, downcast, redecode};
+
+/// One version of an object, which shares its JSON with the cache. Dereferencing it decodes the whole object and keeps
+/// that.
+#[derive(Debug)]
+pub struct Lazy<K> {
+    encoded: Option<(Arc<str>, Decoder)>,
+    decoded: OnceLock<Arc<K>>,
+}
+
+impl<K: Kind> Lazy<K> {
+    pub(super) fn encoded(json: Arc<str>, decode: Decoder) -> Lazy<K> {
+        Lazy { encoded: Some((json, decode)), decoded: OnceLock::new() }
+    }
+
+    /// Returns the object without keeping it decoded.
+    pub fn load(&self) -> Arc<K> {
+        self.decoded.get().cloned().unwrap_or_else(|| {
+            let (json, decode) = self.encoded.as_ref().expect("invariant: one of the two forms exists");
+            downcast(redecode(*decode, json))
+        })
+    }
+}
+
+impl<K> From<Arc<K>> for Lazy<K> {
+    fn from(object: Arc<K>) -> Lazy<K> {
+        Lazy { encoded: None, decoded: object.into() }
+    }
+}
+
+impl<K: Kind> Deref for Lazy<K> {
+    type Target = Arc<K>;
+
+    fn deref(&self) -> &Arc<K> {
+        self.decoded.get_or_init(|| self.load())
+    }
+}
