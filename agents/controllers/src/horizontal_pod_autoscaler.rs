@@ -45,6 +45,9 @@ const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// The delay between fetching metrics and acting on them.
 const IMMEDIATELY: Duration = Duration::from_millis(1);
 
+/// The condition that tells a workload that this controller has scaled to zero from one that its owner has stopped.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
+
 /// The HorizontalPodAutoscaler controller.
 pub struct HorizontalPodAutoscalerController {
     autoscalers: Informer<HorizontalPodAutoscaler>,
@@ -339,7 +342,7 @@ pub fn plan(view: &View<'_>, history: &mut History) -> Vec<Action> {
     let current = scaled.replicas;
     sync.status.current_replicas = Some(current);
     let (min, max) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
-    let (desired, reason) = if current == 0 && min != 0 {
+    let (desired, reason) = if current == 0 && !is_scaled_to_zero(autoscaler) {
         let message = "scaling is disabled since the replica count of the target is zero";
         sync.condition("ScalingActive", "False", "ScalingDisabled", message.to_owned());
         (0, String::new())
@@ -358,7 +361,17 @@ pub fn plan(view: &View<'_>, history: &mut History) -> Vec<Action> {
         sync.rescale(scaled, desired, &reason);
         history.record_scale(view.now, current, desired);
     }
-    sync.finish()
+    let mut actions = sync.finish();
+    if desired == 0 && current > 0 {
+        // The status goes first. If it were lost in a failover or a conflict, the workload would never wake.
+        actions.sort_by_key(|action| !matches!(action, Action::Update { .. }));
+    }
+    actions
+}
+
+fn is_scaled_to_zero(autoscaler: &HorizontalPodAutoscaler) -> bool {
+    let mut conditions = autoscaler.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")
 }
 
 struct HpaSync<'a> {
@@ -483,6 +496,12 @@ impl HpaSync<'_> {
         self.actions.push(Action::normal(self.view.autoscaler, "SuccessfulRescale", message));
         let message = format!("the HPA controller was able to update the target scale to {desired}");
         self.condition("AbleToScale", "True", "SucceededRescale", message);
+        let (status, reason, message) = if desired == 0 {
+            ("True", SCALED_TO_ZERO, "the HPA controller scaled the workload to zero")
+        } else {
+            ("False", "NotScaledToZero", "the HPA controller did not scale the workload to zero")
+        };
+        self.condition(SCALED_TO_ZERO, status, reason, message.to_owned());
         self.status.last_scale_time = Some(Time(self.view.now));
     }
 

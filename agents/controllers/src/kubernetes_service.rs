@@ -1,11 +1,13 @@
 //! Maintains the Endpoints and EndpointSlice of the `default/kubernetes` Service, which list the ready
 //! masters. The upstream counterpart is `pkg/controlplane/reconcilers`.
+//!
+//! Two headless Services list the same masters, so that Prometheus finds the scheduler and the controllers.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::Endpoints;
+use client::k8s_openapi::api::core::v1::{Endpoints, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use client::{Informer, Informers, ObjectKey};
 use futures::future::join_all;
@@ -22,7 +24,42 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// for which a master that cannot serve stays an endpoint.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
-const NAME: &str = "kubernetes";
+
+/// A Service whose endpoints are the masters.
+#[derive(Clone, Copy, PartialEq)]
+struct MasterService {
+    namespace: &'static str,
+    name: &'static str,
+    port_name: &'static str,
+    /// The Prometheus job, for a Service that exists only to be scraped.
+    job: Option<&'static str>,
+}
+
+const API: MasterService =
+    MasterService { namespace: "default", name: "kubernetes", port_name: "https", job: None };
+const SCHEDULER: MasterService = MasterService::scraped("xebec-scheduler", "kube-scheduler");
+const SERVICES: [MasterService; 3] =
+    [API, SCHEDULER, MasterService::scraped("xebec-controller-manager", "kube-controller-manager")];
+
+impl MasterService {
+    /// The namespace, the port's name and the job's label are what kube-prometheus's ServiceMonitors select.
+    const fn scraped(name: &'static str, job: &'static str) -> MasterService {
+        MasterService { namespace: "kube-system", name, port_name: "https-metrics", job: Some(job) }
+    }
+
+    fn key(&self) -> ObjectKey {
+        ObjectKey::new(self.namespace, self.name)
+    }
+
+    fn create(&self, job: &str, port: u16) -> Action {
+        let object = json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": self.name, "labels": {"app.kubernetes.io/name": job}},
+            "spec": {"clusterIP": "None", "ports": [{"name": self.port_name, "port": port}]},
+        });
+        Action::Create { target: Target::new("v1", "services", self.namespace, ""), object }
+    }
+}
 
 /// Asks `is_ready` about each of `masters` once a second and publishes the ready ones to `live`. Returns when all
 /// receivers have been dropped.
@@ -49,21 +86,48 @@ pub async fn probe_masters<F: Future<Output = bool>>(
 
 /// The controller for the endpoints of the `kubernetes` Service.
 pub struct KubernetesServiceController {
+    services: Informer<Service>,
     endpoints: Informer<Endpoints>,
     slices: Informer<EndpointSlice>,
     live: watch::Receiver<BTreeSet<Ipv4Addr>>,
     port: u16,
+    has_scheduler: bool,
 }
 
 impl KubernetesServiceController {
     /// Creates a controller that publishes the addresses found by [`probe_masters`], with `port`.
-    pub fn new(informers: &Informers, live: watch::Receiver<BTreeSet<Ipv4Addr>>, port: u16) -> Self {
-        KubernetesServiceController { endpoints: informers.of(), slices: informers.of(), live, port }
+    pub fn new(
+        informers: &Informers,
+        live: watch::Receiver<BTreeSet<Ipv4Addr>>,
+        port: u16,
+        has_scheduler: bool,
+    ) -> Self {
+        KubernetesServiceController {
+            services: informers.of(),
+            endpoints: informers.of(),
+            slices: informers.of(),
+            live,
+            port,
+            has_scheduler,
+        }
     }
-}
 
-fn key() -> ObjectKey {
-    ObjectKey::new("default", NAME)
+    fn actions(&self, service: MasterService) -> Vec<Action> {
+        let key = service.key();
+        let found = self.services.get(&key);
+        if service == SCHEDULER && !self.has_scheduler {
+            let slice = self.slices.get(&key).map(|slice| Action::delete(slice.as_ref(), ""));
+            return found.map(|found| Action::delete(found.as_ref(), "")).into_iter().chain(slice).collect();
+        }
+        let mut actions = Vec::new();
+        if let (None, Some(job)) = (found, service.job) {
+            actions.push(service.create(job, self.port));
+        }
+        let endpoints = json!(self.endpoints.get(&key).as_deref());
+        let slice = json!(self.slices.get(&key).as_deref());
+        actions.extend(plan(service, &self.live.borrow(), self.port, &endpoints, &slice));
+        actions
+    }
 }
 
 impl Controller for KubernetesServiceController {
@@ -72,44 +136,46 @@ impl Controller for KubernetesServiceController {
     }
 
     fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.endpoints), CacheRef::new(&self.slices)]
+        vec![CacheRef::new(&self.endpoints), CacheRef::new(&self.slices), CacheRef::new(&self.services)]
     }
 
     fn watch(&self, _: &Queue) {}
 
     fn keys(&self) -> Vec<ObjectKey> {
-        vec![key()]
+        SERVICES.iter().map(MasterService::key).collect()
     }
 
-    fn plan(&self, _key: &ObjectKey, _now: Timestamp) -> Plan {
-        let live = self.live.borrow().clone();
-        let json = |object: Option<Value>| object.unwrap_or_default();
-        let endpoints =
-            self.endpoints.get(&key()).and_then(|found| serde_json::to_value(found.as_ref()).ok());
-        let slice = self.slices.get(&key()).and_then(|found| serde_json::to_value(found.as_ref()).ok());
-        Plan {
-            actions: plan(&live, self.port, &json(endpoints), &json(slice)),
-            requeue_after: Some(SYNC_INTERVAL),
-        }
+    fn plan(&self, key: &ObjectKey, _now: Timestamp) -> Plan {
+        let Some(service) = SERVICES.into_iter().find(|service| service.key() == *key) else {
+            return Plan::default();
+        };
+        Plan { actions: self.actions(service), requeue_after: Some(SYNC_INTERVAL) }
     }
 }
 
 /// Returns the writes that make the Endpoints and EndpointSlice list `live`. An empty set is treated as a
 /// probe failure, because at least the local master is running.
-fn plan(live: &BTreeSet<Ipv4Addr>, port: u16, endpoints: &Value, slice: &Value) -> Vec<Action> {
+fn plan(
+    service: MasterService,
+    live: &BTreeSet<Ipv4Addr>,
+    port: u16,
+    endpoints: &Value,
+    slice: &Value,
+) -> Vec<Action> {
     if live.is_empty() {
         return Vec::new();
     }
+    let MasterService { namespace, name, port_name, .. } = service;
     let addresses: Vec<Value> = live.iter().map(|ip| json!({"ip": ip.to_string()})).collect();
     let subsets = json!([{
         "addresses": addresses,
-        "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
+        "ports": [{"name": port_name, "port": port, "protocol": "TCP"}],
     }]);
     let ready: Vec<Value> =
         live.iter().map(|ip| json!({"addresses": [ip.to_string()], "conditions": {"ready": true}})).collect();
-    let meta = |labels: Value| json!({"name": NAME, "namespace": "default", "labels": labels});
+    let meta = |labels: Value| json!({"name": name, "namespace": namespace, "labels": labels});
     let mut actions = Vec::new();
-    let target = |api_version, plural, name| Target::new(api_version, plural, "default", name);
+    let target = |api_version, plural, name| Target::new(api_version, plural, namespace, name);
     if endpoints.is_null() {
         let labels = json!({"endpointslice.kubernetes.io/skip-mirror": "true"});
         let object =
@@ -117,20 +183,20 @@ fn plan(live: &BTreeSet<Ipv4Addr>, port: u16, endpoints: &Value, slice: &Value) 
         actions.push(Action::Create { target: target("v1", "endpoints", ""), object });
     } else if endpoints["subsets"] != subsets {
         let patch = json!({ "subsets": subsets });
-        actions.push(Action::Patch { target: target("v1", "endpoints", NAME), subresource: "", patch });
+        actions.push(Action::Patch { target: target("v1", "endpoints", name), subresource: "", patch });
     }
     const SLICES: (&str, &str) = ("discovery.k8s.io/v1", "endpointslices");
     if slice.is_null() {
-        let labels = json!({"kubernetes.io/service-name": NAME});
+        let labels = json!({"kubernetes.io/service-name": name});
         let object = json!({
             "apiVersion": SLICES.0, "kind": "EndpointSlice", "metadata": meta(labels),
             "addressType": "IPv4", "endpoints": ready,
-            "ports": [{"name": "https", "port": port, "protocol": "TCP"}],
+            "ports": [{"name": port_name, "port": port, "protocol": "TCP"}],
         });
         actions.push(Action::Create { target: target(SLICES.0, SLICES.1, ""), object });
     } else if slice["endpoints"] != json!(ready) {
         let patch = json!({ "endpoints": ready });
-        actions.push(Action::Patch { target: target(SLICES.0, SLICES.1, NAME), subresource: "", patch });
+        actions.push(Action::Patch { target: target(SLICES.0, SLICES.1, name), subresource: "", patch });
     }
     actions
 }
@@ -142,7 +208,7 @@ mod tests {
     #[test]
     fn endpoints_track_reachable_masters() {
         let both = BTreeSet::from([Ipv4Addr::new(10, 89, 0, 1), Ipv4Addr::new(10, 89, 0, 2)]);
-        let created = plan(&both, 6443, &Value::Null, &Value::Null);
+        let created = plan(API, &both, 6443, &Value::Null, &Value::Null);
         let objects: Vec<Value> = created
             .into_iter()
             .filter_map(|action| match action {
@@ -151,10 +217,10 @@ mod tests {
             })
             .collect();
         assert_eq!(objects.len(), 2);
-        assert_eq!(plan(&both, 6443, &objects[0], &objects[1]), []);
+        assert_eq!(plan(API, &both, 6443, &objects[0], &objects[1]), []);
         let one = BTreeSet::from([Ipv4Addr::new(10, 89, 0, 1)]);
-        assert_eq!(plan(&one, 6443, &objects[0], &objects[1]).len(), 2);
-        assert_eq!(plan(&BTreeSet::new(), 6443, &objects[0], &objects[1]), []);
+        assert_eq!(plan(API, &one, 6443, &objects[0], &objects[1]).len(), 2);
+        assert_eq!(plan(API, &BTreeSet::new(), 6443, &objects[0], &objects[1]), []);
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,6 +8,8 @@ pub(crate) static NODE_NAME: Metric<Gauge, 1> =
     Metric::new("kubelet_node_name", "The node's name. The value is always 1.", ["node"], Gauge::default);
 pub(crate) static DESIRED_PODS: Metric<Gauge, 1> =
     Metric::new("kubelet_desired_pods", "Pods bound to the node.", ["static"], Gauge::default);
+pub(crate) static VOLUMES: Metric<Gauge, 1> =
+    Metric::new("volume_manager_total_volumes", "Volumes of unfinished pods.", ["state"], Gauge::default);
 pub(crate) static RUNNING_PODS: Metric<Gauge, 0> =
     Metric::new("kubelet_running_pods", "Pods with a ready sandbox.", [], Gauge::default);
 pub(crate) static RUNNING_CONTAINERS: Metric<Gauge, 1> =
@@ -39,6 +41,12 @@ pub(crate) static POD_START_DURATION: Metric<Histogram, 0> = Metric::new(
 );
 pub(crate) static POD_WORKER_DURATION: Metric<Histogram, 1> =
     Metric::new("kubelet_pod_worker_duration_seconds", "Time to sync a pod.", OPERATION, default_histogram);
+pub(crate) static CGROUP_DURATION: Metric<Histogram, 1> = Metric::new(
+    "kubelet_cgroup_manager_duration_seconds",
+    "Time to change a cgroup.",
+    OPERATION,
+    default_histogram,
+);
 
 pub(crate) static RELIST_DURATION: Metric<Histogram, 0> =
     Metric::new("kubelet_pleg_relist_duration_seconds", "Time to list the runtime.", [], default_histogram);

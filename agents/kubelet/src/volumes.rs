@@ -11,6 +11,7 @@ pub(crate) mod host_path;
 pub(crate) mod image;
 pub(crate) mod local_path;
 pub(crate) mod manager;
+mod metrics;
 pub(crate) mod nested;
 mod nfs;
 pub(crate) mod sub_path;

@@ -13,7 +13,7 @@ use kinds::Catalog;
 use serde_json::{Value, json};
 
 use crate::aggregator::Remote;
-use crate::backends::{ApiGroup, ApiResource, Backends};
+use crate::backends::{ApiGroup, ApiResource, Backends, metrics_api};
 use crate::request::negotiate;
 use crate::response;
 
@@ -50,6 +50,10 @@ impl Discovery {
     /// Returns the local groups, followed by those that only extension API servers serve.
     fn all_groups(&self) -> Vec<ApiGroup> {
         let mut groups = self.backends.groups(&self.catalog);
+        // Otherwise clients would prefer the built-in `v1` to a metrics-server that has only `v1beta1`.
+        if self.remotes.iter().any(|remote| remote.version.group == metrics_api::GROUP) {
+            groups.retain(|group| group.name != metrics_api::GROUP);
+        }
         for GroupVersion { group: name, version } in self.remotes.iter().map(|remote| &remote.version) {
             match groups.iter_mut().find(|group| group.name == *name) {
                 Some(group) if group.versions.contains(version) => {}

@@ -25,7 +25,7 @@ use crate::audit::{AbandonedRequests, AuditSink};
 use crate::authorizer::ServerAuthorizer;
 use crate::backends::Backends;
 use crate::backends::catalog::CatalogBackend;
-use crate::backends::metrics_api::{self, MetricsBackend};
+use crate::backends::metrics_api;
 use crate::backends::pod_peers::{self, PodPeersBackend};
 use crate::custom_resources::CustomResources;
 use crate::dynamic_admission::DynamicAdmission;
@@ -187,7 +187,7 @@ impl ApiServer {
         jobs::start(&server);
         server.authorizer.built_in.first_list().await;
         let mut backends = Backends::new(CatalogBackend::new(resources::builtin()));
-        backends.register(metrics_api::group_version(), MetricsBackend::default());
+        metrics_api::register(&mut backends);
         backends.register(pod_peers::group_version(), PodPeersBackend);
         let chain = Arc::new(FilterChain::new(server, backends, config.extensions));
         let acceptor = Acceptor::new(Arc::clone(&chain), tls);

@@ -83,7 +83,7 @@ impl Evaluation<'_> {
                 reason: "FailedGetObjectMetric",
                 operation: "failed to get object metric value".to_owned(),
                 message: format!(
-                    "unable to get metric {}: {} on {namespace} {}/{error}",
+                    "unable to get metric {} on {} {namespace}/{}: {error}",
                     source.metric.name, object.kind, object.name
                 ),
             })
@@ -205,7 +205,11 @@ impl Evaluation<'_> {
     fn total(&self, api: &'static str, target: &MetricTarget) -> Result<(i32, Value), ValueError> {
         let total = self.values(api)?.iter().fold(0_i64, |sum, (_, value)| sum.saturating_add(*value));
         let unless_tolerated = |ratio, replicas| {
-            if is_within_tolerance(ratio, self.tolerance) { self.current } else { replicas }
+            if self.current > 0 && is_within_tolerance(ratio, self.tolerance) {
+                self.current
+            } else {
+                replicas
+            }
         };
         let whole = positive(target.value.as_ref());
         if let Some(per_pod) = positive(target.average_value.as_ref())
@@ -218,10 +222,12 @@ impl Evaluation<'_> {
             return Ok((replicas, json!({"averageValue": average})));
         }
         let ratio = total as f64 / whole.ok_or(ValueError::NoTarget)? as f64;
-        if self.pods.is_empty() {
-            return Err(CalculatorError::NoPods.into());
-        }
-        let ready = self.pods.iter().filter(|pod| is_serving(pod)).count();
+        let ready = match self.current {
+            // A workload without replicas is sized as if one had caused the value.
+            0 => 1,
+            _ if self.pods.is_empty() => return Err(CalculatorError::NoPods.into()),
+            _ => self.pods.iter().filter(|pod| is_serving(pod)).count(),
+        };
         Ok((unless_tolerated(ratio, scaled_replicas(ratio, ready)), json!({"value": format_milli(total)})))
     }
 

@@ -84,7 +84,8 @@ fn overloaded_target_scales_up() {
         [
             "AbleToScale=True SucceededRescale",
             "ScalingActive=True ValidMetricFound",
-            "ScalingLimited=False DesiredWithinRange"
+            "ScalingLimited=False DesiredWithinRange",
+            "ScaledToZero=False NotScaledToZero"
         ]
     );
     assert_eq!((&status["currentReplicas"], &status["desiredReplicas"]), (&json!(2), &json!(4)));
@@ -152,6 +153,38 @@ fn custom_and_external_metrics_scale_the_target() {
         let items: Vec<Value> = values.iter().enumerate().map(item).collect();
         view.metrics = vec![Ok(Arc::new(json!({"items": items})))];
         assert_eq!(outcome(&view).0, expected, "{source} {target} {values:?}");
+    }
+}
+
+#[test]
+fn only_a_target_that_was_scaled_to_zero_wakes() {
+    fn queued<'a>(autoscaler: &'a HorizontalPodAutoscaler, replicas: i32, length: &str) -> View<'a> {
+        let metrics = vec![Ok(Arc::new(json!({"items": [{"value": length}]})))];
+        View { metrics, ..view(autoscaler, replicas, Ok("0")) }
+    }
+    for target in
+        [json!({"type": "AverageValue", "averageValue": "10"}), json!({"type": "Value", "value": "10"})]
+    {
+        let mut autoscaler = autoscaler(json!([{"external": {"metric": {"name": "m"}, "target": target}}]));
+        autoscaler.spec.min_replicas = Some(0);
+        autoscaler.spec.behavior =
+            serde_json::from_value(json!({"scaleDown": {"stabilizationWindowSeconds": 0}}))
+                .expect("valid behavior");
+        assert_eq!(outcome(&queued(&autoscaler, 0, "30")).0, None);
+
+        let idle = queued(&autoscaler, 2, "0");
+        assert!(matches!(
+            plan(&idle, &mut History::default())[0],
+            Action::Update { subresource: "status", .. }
+        ));
+        let (size, _, _, status) = outcome(&idle);
+        assert_eq!(size, Some(0));
+        autoscaler.status = serde_json::from_value(status).expect("valid status");
+        for (length, expected) in [("0", None), ("1", Some(1)), ("10", Some(1)), ("30", Some(3))] {
+            assert_eq!(outcome(&queued(&autoscaler, 0, length)).0, expected, "{target} {length}");
+        }
+        autoscaler.spec.min_replicas = Some(2);
+        assert_eq!(outcome(&queued(&autoscaler, 0, "0")).0, Some(2));
     }
 }
 

@@ -36,6 +36,7 @@ use crate::volumes::csi::mounter::CsiVolumes;
 use crate::volumes::csi::source::Source;
 use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
+use crate::volumes::metrics::timed;
 use crate::volumes::nfs::{self, Export};
 use crate::volumes::token::TokenManager;
 use crate::volumes::{empty_dir, fs_group, sub_path};
@@ -103,7 +104,7 @@ impl VolumeManager {
     /// Sets up a pod's claims, CSI and NFS volumes, which can take minutes. Idempotent.
     pub(crate) async fn set_up_external(&self, pod: &Pod) -> Result<(), VolumeError> {
         for volume in volumes(pod).filter(|volume| is_external(volume)) {
-            self.mount(pod, volume).await?;
+            timed(volume, Box::pin(self.mount(pod, volume))).await?;
         }
         Ok(())
     }
@@ -113,7 +114,7 @@ impl VolumeManager {
         let mut files = VolumeFiles::new();
         // Image volumes are mounted later, when a container that uses them starts.
         for volume in volumes(content.pod).filter(|volume| volume.image.is_none() && !is_external(volume)) {
-            let made = self.set_up_one(content, volume, &mut files).await;
+            let made = timed(volume, Box::pin(self.set_up_one(content, volume, &mut files))).await;
             made.map_err(|error| VolumeError::SetUp {
                 volume: volume.name.clone(),
                 source: Box::new(error),

@@ -19,15 +19,16 @@ use registry::{ListOptions, ReadAt};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use crate::backends::{ApiBackend, ApiResource};
+use crate::backends::{ApiBackend, ApiResource, Backends};
 use crate::handlers::get;
 use crate::node_proxy;
 use crate::request::call::ApiCall;
 use crate::response::{self, HandlerResult};
 use crate::state::ServerState;
 
-const GROUP: &str = "metrics.k8s.io";
-const VERSION: &str = "v1beta1";
+pub(crate) const GROUP: &str = "metrics.k8s.io";
+/// The preferred version is first. They have the same fields.
+const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 /// Name, kind and whether it is namespaced, for each resource in the group.
 const RESOURCES: [(&str, &str, bool); 2] = [("nodes", "NodeMetrics", false), ("pods", "PodMetrics", true)];
 const VERBS: [&str; 2] = ["get", "list"];
@@ -42,17 +43,20 @@ const SUMMARY_BYTES_MAX: usize = 8 * 1024 * 1024;
 const SCRAPES_MAX: usize = 16;
 
 /// The metrics backend. Caches the latest summary of each node, or `None` if the scrape failed.
-#[derive(Default)]
-pub(crate) struct MetricsBackend {
-    cache: Mutex<HashMap<String, Scrape>>,
+#[derive(Clone, Default)]
+struct MetricsBackend {
+    cache: Arc<Mutex<HashMap<String, Scrape>>>,
 }
 
 /// The time and result of a scrape.
 type Scrape = (Instant, Option<Arc<Value>>);
 
-/// Returns the group-version that [`MetricsBackend`] serves.
-pub(crate) fn group_version() -> GroupVersion {
-    GroupVersion::new(GROUP, VERSION)
+/// Registers a backend for all versions, which share its cache.
+pub(crate) fn register(backends: &mut Backends) {
+    let backend = MetricsBackend::default();
+    for version in VERSIONS {
+        backends.register(GroupVersion::new(GROUP, version), backend.clone());
+    }
 }
 
 #[async_trait]
@@ -150,7 +154,7 @@ async fn serve_metrics(backend: &MetricsBackend, server: &ServerState, call: &Ap
             let summary = summaries.get(of)?;
             if *namespaced { pod_metrics(object, summary) } else { node_metrics(object, summary) }
         })
-        .map(|body| typed(kind, body))
+        .map(|body| typed(&info.version, kind, body))
         .collect();
     let format = call.format()?;
     if info.verb == "get" {
@@ -160,14 +164,14 @@ async fn serve_metrics(backend: &MetricsBackend, server: &ServerState, call: &Ap
         let found = items.into_iter().next().ok_or_else(missing)?;
         return Ok(response::value(StatusCode::OK, &found, format.encoding));
     }
-    let list = typed(&format!("{kind}List"), json!({ "metadata": {}, "items": items }));
+    let list = typed(&info.version, &format!("{kind}List"), json!({ "metadata": {}, "items": items }));
     Ok(response::value(StatusCode::OK, &list, format.encoding))
 }
 
-fn typed(kind: &str, body: Value) -> Value {
+fn typed(version: &str, kind: &str, body: Value) -> Value {
     let mut all = Map::new();
     all.insert("kind".to_owned(), json!(kind));
-    all.insert("apiVersion".to_owned(), json!(format!("{GROUP}/{VERSION}")));
+    all.insert("apiVersion".to_owned(), json!(format!("{GROUP}/{version}")));
     all.extend(body.as_object().cloned().unwrap_or_default());
     Value::Object(all)
 }

@@ -123,7 +123,8 @@ async fn group_is_in_legacy_and_aggregated_discovery() {
         groups.as_array().is_some_and(|all| all.iter().any(|group| group["name"] == "metrics.k8s.io"))
     };
     assert!(listed(&groups["groups"]), "{groups}");
-    assert_eq!(api.get("/apis/metrics.k8s.io").await.expect(200)["preferredVersion"]["version"], "v1beta1");
+    assert_eq!(api.get("/apis/metrics.k8s.io").await.expect(200)["preferredVersion"]["version"], "v1");
+    assert_eq!(api.get("/apis/metrics.k8s.io/v1/pods").await.expect(200)["apiVersion"], "metrics.k8s.io/v1");
     let resources = api.get(BASE).await.expect(200);
     assert_eq!(
         resources["resources"][1],

@@ -24,11 +24,13 @@ const WINDOW_SECONDS_MAX: i64 = 3600;
 /// The maximum period of a scaling policy.
 const PERIOD_SECONDS_MAX: i64 = 1800;
 
-pub(super) const V2: BuiltinKind =
-    BuiltinKind::new::<v2::HorizontalPodAutoscaler>(|kind| kind.strategy(AutoscalerStrategy::V2));
+pub(super) const V2: BuiltinKind = BuiltinKind::new::<v2::HorizontalPodAutoscaler>(|kind| {
+    kind.generation(true).strategy(AutoscalerStrategy::V2)
+});
 
 pub(super) const V1: BuiltinKind = BuiltinKind::new::<v1::HorizontalPodAutoscaler>(|kind| {
-    kind.storage_version("v2")
+    kind.generation(true)
+        .storage_version("v2")
         .conversion(Conversion::Local {
             to_storage: conversion::v1_to_v2,
             from_storage: conversion::v2_to_v1,
@@ -63,7 +65,7 @@ impl Strategy for AutoscalerStrategy {
     }
 
     fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
-        validate_autoscaler_spec(&object.get("spec"), errors);
+        validate_autoscaler_spec(object, errors);
         let target = object.get2("spec", "scaleTargetRef");
         let (version, kind) = (target.get("apiVersion"), target.get("kind").text());
         let is_unchanged = old.map(|old| old.get2("spec", "scaleTargetRef")).is_some_and(|old| {
@@ -82,6 +84,9 @@ impl Strategy for AutoscalerStrategy {
     fn validate_status_update(&self, new: &FieldRef<'_>, _: &FieldRef<'_>, errors: &mut FieldErrors) {
         for counter in ["currentReplicas", "desiredReplicas"] {
             new.get2("status", counter).non_negative(errors);
+        }
+        for condition in new.get2("status", "conditions").items() {
+            condition.get("observedGeneration").non_negative(errors);
         }
     }
 
@@ -134,10 +139,19 @@ fn set_v2_defaults(fields: &mut Fields) {
     }
 }
 
-fn validate_autoscaler_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+/// Returns whether the autoscaler has a metric that exists without pods. v1 keeps such metrics in an annotation.
+fn scales_from_zero(autoscaler: &Value) -> bool {
+    let annotation = text(autoscaler, &["metadata", "annotations", conversion::METRICS_ANNOTATION]);
+    let annotated: Vec<Value> = serde_json::from_str(annotation).unwrap_or_default();
+    let metrics = at(autoscaler, &["spec", "metrics"]).as_array().unwrap_or(&annotated);
+    metrics.iter().any(|metric| matches!(text(metric, &["type"]), "Object" | "External"))
+}
+
+fn validate_autoscaler_spec(autoscaler: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let spec = autoscaler.get("spec");
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
-    if min.int().is_some_and(|count| count < 1) {
-        min.invalid(errors, "must be greater than or equal to 1");
+    if min.int().is_some_and(|count| count < 0) {
+        min.invalid(errors, "must be greater than or equal to 0");
     }
     if max.is_zero() {
         max.required(errors, "must be set and greater than 0");
@@ -148,9 +162,7 @@ fn validate_autoscaler_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
         max.invalid(errors, "must be greater than or equal to `minReplicas`");
     }
     let (metrics, cpu) = (spec.get("metrics"), spec.get("targetCPUUtilizationPercentage"));
-    let scales_from_zero =
-        metrics.items().iter().any(|metric| matches!(metric.get("type").text(), "Object" | "External"));
-    if min.int() == Some(0) && !scales_from_zero {
+    if min.int() == Some(0) && !scales_from_zero(autoscaler.value) {
         metrics.forbidden(
             errors,
             "must specify at least one Object or External metric to support scaling to zero replicas",

@@ -147,7 +147,13 @@ async fn serve(settings: Settings, ca: CertKeyPair, socket: UnixStream) -> Resul
     let mut all = controllers::all(&informers, controllers_config);
     let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
     all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
-    all.push(Arc::new(KubernetesServiceController::new(&informers, ready, config.networking.api_port)));
+    let has_scheduler = config.components.has(Component::Scheduler);
+    all.push(Arc::new(KubernetesServiceController::new(
+        &informers,
+        ready,
+        config.networking.api_port,
+        has_scheduler,
+    )));
     let components = &config.components;
     let provider = (components.cloud_provider == CloudProvider::Builtin).then(|| {
         let pool = components.has(Component::LoadBalancer).then(|| components.load_balancer_pool.clone());

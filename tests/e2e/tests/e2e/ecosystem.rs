@@ -1,7 +1,10 @@
 //! Unmodified programs of the Kubernetes ecosystem: Flux, Traefik, a controller-runtime operator and Helm. They run
 //! only in `make acceptance`, and `scripts/ecosystem` installs them.
 
+mod add_ons;
+mod fabric8;
 mod ingress_and_storage;
+mod prometheus;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -28,6 +31,11 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "ecosystem::cloud_provider", run: cloud_provider },
     Scenario { name: "ecosystem::replacements", run: replacements },
     Scenario { name: "ecosystem::ingress_and_storage", run: ingress_and_storage::guide },
+    Scenario { name: "ecosystem::cert_manager", run: add_ons::cert_manager },
+    Scenario { name: "ecosystem::metrics_server", run: add_ons::metrics_server },
+    Scenario { name: "ecosystem::scale_to_zero", run: add_ons::scale_to_zero },
+    Scenario { name: "ecosystem::fabric8", run: fabric8::follows_failovers },
+    Scenario { name: "ecosystem::prometheus", run: prometheus::monitors_the_cluster },
 ];
 
 /// Installs the programs and returns their directory.
@@ -258,7 +266,8 @@ fn helm() -> Result<()> {
 
 /// Widgets are written in the old version, so each write needs both webhooks.
 fn operator() -> Result<()> {
-    let (cluster, bin) = (shared()?, install()?.join("bin").display().to_string());
+    let (cluster, bin) =
+        (shared()?, e2e::upstream::program("operator")?.with_file_name("").display().to_string());
     let kubectl = create_namespace(&cluster.kubectl()?, "operator")?;
     let serving = rcgen::generate_simple_self_signed(["webhook.operator.svc".to_owned()])?;
     let [ca, key] =

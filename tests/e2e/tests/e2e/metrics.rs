@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Scenario, eventually};
 use serde_json::json;
 
-use crate::fixtures::{SOON, create_namespace, get, pod, shared};
+use crate::fixtures::{SOON, create_namespace, get, pod, shared, wait_for_value};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "metrics::components_use_upstream_names", run: components_use_upstream_names },
@@ -34,6 +34,15 @@ fn components_use_upstream_names() -> Result<()> {
     kubectl.apply(&pod("waits", &image, &["sleep", "3600"], &json!({"nodeSelector": {"no": "node"}})))?;
     kubectl.ok(&["create", "service", "clusterip", "web", "--tcp=80"])?;
     kubectl.ok(&["wait", "--for=condition=Ready", "pod/runs", "--timeout=90s"])?;
+
+    for name in ["xebec-scheduler", "xebec-controller-manager"] {
+        wait_for_value(
+            &kubectl.within("kube-system"),
+            &["endpointslice", name],
+            ".ports[0].name",
+            "https-metrics",
+        )?;
+    }
 
     let mut attempt = 0;
     eventually("the lease holder reports all control plane components", SOON, || {

@@ -70,9 +70,9 @@ fn list_all(api: &Api) -> Result<Objects> {
     // The sample APIService has no server, metrics are not stored, and autoscaling/v1 is a view of v2 whose alpha
     // annotations Xebec does not reproduce.
     let versions = versions.map(|version| text(&version["groupVersion"])).chain(["v1"]);
-    for version in versions
-        .filter(|version| !["example.com/v1", "metrics.k8s.io/v1beta1", "autoscaling/v1"].contains(version))
-    {
+    for version in versions.filter(|version| {
+        !["example.com/v1", "metrics.k8s.io/v1", "metrics.k8s.io/v1beta1", "autoscaling/v1"].contains(version)
+    }) {
         for resource in items(&api.get(&root(version))?["resources"]) {
             if items(&resource["verbs"]).contains(&json!("watch")) {
                 let path = format!("{}/{}", root(version), text(&resource["name"]));

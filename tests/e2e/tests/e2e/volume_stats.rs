@@ -34,7 +34,17 @@ pub(crate) fn wait_for_claim(kubectl: &Kubectl, claim: &str, expected: &[(&str, 
 }
 
 /// A temporary directory, which is unmounted on drop.
-struct MountPoint(tempfile::TempDir);
+pub(crate) struct MountPoint(pub(crate) tempfile::TempDir);
+
+impl MountPoint {
+    /// Mounts a file system of 4 MiB.
+    pub(crate) fn small_tmpfs() -> Result<MountPoint> {
+        let point = MountPoint(tempfile::tempdir()?);
+        let args = ["-t", "tmpfs", "-o", "size=4m", "none"];
+        Output::from(Command::new("mount").args(args).arg(point.0.path()).output()?).ok()?;
+        Ok(point)
+    }
+}
 
 impl Drop for MountPoint {
     fn drop(&mut self) {
@@ -43,12 +53,8 @@ impl Drop for MountPoint {
 }
 
 fn hung_mount() -> Result<()> {
-    let good = MountPoint(tempfile::tempdir()?);
+    let good = MountPoint::small_tmpfs()?;
     let hung = MountPoint(tempfile::tempdir()?);
-    Output::from(
-        Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "none"]).arg(good.0.path()).output()?,
-    )
-    .ok()?;
     fs::write(good.0.path().join("file"), vec![1; 1 << 20])?;
     let cluster = Cluster::up(&["--masters", "1", "--workers", "1"])?;
     let kubectl = create_namespace(&cluster.kubectl()?, "stats")?;

@@ -111,6 +111,9 @@
       spec.maxReplicas: Required value: must be set and greater than 0
       spec.maxReplicas: Invalid value: 0: must be greater than or equal to `minReplicas`
       spec.scaleTargetRef.kind: Required value
+  - with: {spec: {minReplicas: 0}}
+    errors: |
+      spec.metrics: Forbidden: must specify at least one Object or External metric to support scaling to zero replicas
   - with: {spec: {metrics: [{type: Resource, pods: {metric: {name: m}, target: {type: Value, value: "1"}}}]}}
     errors: |
       spec.metrics[0].pods.target.averageValue: Required value: must specify a positive target averageValue
