@@ -1,5 +1,5 @@
-//! Unmodified programs of the Kubernetes ecosystem: Flux, Traefik, a controller-runtime operator and Helm. They run
-//! only in `make acceptance`, and `scripts/ecosystem` installs them.
+//! Programs of the Kubernetes ecosystem, such as Flux, Traefik, Helm, cert-manager and Prometheus. They run only in
+//! `make acceptance`, and `scripts/` installs them.
 
 mod add_ons;
 mod fabric8;

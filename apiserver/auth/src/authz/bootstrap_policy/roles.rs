@@ -212,7 +212,7 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
         &[
             "delete,deletecollection,get,list,patch,update,watch | * | *",
             "create | core | configmaps,endpoints,endpoints/restricted,persistentvolumeclaims,persistentvolumes,pods,\
-             pods/binding,pods/eviction,secrets,serviceaccounts,serviceaccounts/token",
+             pods/binding,pods/eviction,secrets,serviceaccounts,serviceaccounts/token,services",
             "create | apps | controllerrevisions,replicasets",
             "create | batch | jobs",
             "create | discovery.k8s.io | endpointslices",
