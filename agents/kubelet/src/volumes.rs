@@ -14,6 +14,8 @@ pub(crate) mod manager;
 mod metrics;
 pub(crate) mod nested;
 mod nfs;
+mod pod_certificate;
 pub(crate) mod sub_path;
 mod token;
+mod trust_bundle;
 pub(crate) mod usage;
