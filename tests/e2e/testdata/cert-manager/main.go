@@ -47,7 +47,9 @@ func runWebhook(ctx context.Context) {
 }
 
 func runInjector(ctx context.Context) {
-	manager := must(ctrl.NewManager(ctrl.GetConfigOrDie(), ctrl.Options{}))
+	config := ctrl.GetConfigOrDie()
+	config.UserAgent = "cert-manager-cainjector"
+	manager := must(ctrl.NewManager(config, ctrl.Options{}))
 	check(certmanager.AddToScheme(manager.GetScheme()))
 	kinds := map[string]bool{cainjector.MutatingWebhookConfigurationName: true, cainjector.ValidatingWebhookConfigurationName: true}
 	check(cainjector.RegisterAllInjectors(ctx, manager, cainjector.SetupOptions{EnabledReconcilersFor: kinds}))
