@@ -128,7 +128,7 @@ pub(super) fn metrics_server() -> Result<()> {
         eventually(&format!("{master} passes requests to metrics-server"), TIMEOUT, || {
             let kubectl = system.at(&master);
             let group = kubectl.ok(&["get", "--raw", "/apis/metrics.k8s.io"])?;
-            ensure!(!group.contains(r#""v1""#), "{group}");
+            ensure!(!group.contains(r#""version":"v1""#), "{group}");
             // The built-in API has no such column.
             let table = kubectl.ok(&["get", "nodes.v1beta1.metrics.k8s.io"])?;
             ensure!(table.contains("WINDOW") && table.lines().count() > cluster.workers()?.len(), "{table}");
