@@ -145,13 +145,15 @@ pub fn capacity(volume: &PersistentVolume) -> i64 {
     storage(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()))
 }
 
-/// Returns whether a PV has the capacity, volume mode and access modes that a PVC requests.
+/// Returns whether a PV has the capacity, volume mode, attributes class and access modes that a PVC requests.
 fn can_serve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let (Some(has), Some(wants)) = (&volume.spec, &claim.spec) else { return false };
     let mode = |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
     let modes = has.access_modes.as_deref().unwrap_or_default();
     capacity(volume) >= requested(claim)
         && mode(&has.volume_mode) == mode(&wants.volume_mode)
+        && has.volume_attributes_class_name.as_deref().unwrap_or_default()
+            == wants.volume_attributes_class_name.as_deref().unwrap_or_default()
         && wants.access_modes.iter().flatten().all(|mode| modes.contains(mode))
 }
 

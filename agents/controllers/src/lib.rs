@@ -121,6 +121,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
         Arc::new(volumes::binder::VolumeBinder::new(informers)),
         Arc::new(volumes::reclaim::VolumeReclaimer::new(informers)),
         Arc::new(volumes::protection::VolumeProtection::new(informers)),
+        Arc::new(volumes::protection::AttributesClassProtection::new(informers)),
         Arc::new(volumes::protection::ClaimProtection::new(informers)),
         Arc::new(volumes::ephemeral::EphemeralVolumeController::new(informers)),
         Arc::new(volumes::attach_detach::VolumeAttacher::new(informers)),

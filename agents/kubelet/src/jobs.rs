@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Pod;
+use client::k8s_openapi::api::storage::v1::CSIDriver;
 use client::{Informer, kube};
 use component_base::{Health, Impact, Job, Task, Tasks};
 use futures::FutureExt;
@@ -40,6 +41,7 @@ pub(crate) struct Parts {
     pub(crate) heartbeats: kube::Client,
     pub(crate) stats: Arc<Stats>,
     pub(crate) csi: Arc<CsiVolumes>,
+    pub(crate) csi_drivers: Informer<CSIDriver>,
     pub(crate) plugins: Arc<PluginWatcher>,
     pub(crate) archives: Arc<Archives>,
     pub(crate) image_gc: Arc<ImageGc>,
@@ -79,6 +81,10 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     spawn(host("local-path"), |it, _| {
         volumes::local_path::run(it.node.clone(), it.node.nodes.clone()).boxed()
     });
+    spawn(
+        Job::new("csi-maintenance", Impact::Degraded, "check the log of the CSI driver on this node"),
+        |it, task| it.csi.maintain(it.csi_drivers, task).boxed(),
+    );
     spawn(api("csi"), |it, task| it.csi.run(it.node.nodes.clone(), it.plugins, task).boxed());
     spawn(host("plugin-watcher"), |it, _| it.plugins.run().boxed());
     spawn(host("device-plugins"), |it, task| {

@@ -227,6 +227,7 @@ async fn serve(
         heartbeats,
         stats,
         csi,
+        csi_drivers: informers.of(),
         plugins: Arc::new(plugins),
         archives,
         image_gc,

@@ -59,6 +59,20 @@ pub fn unmount_and_remove(dir: &Path) -> io::Result<()> {
     remove_tree(dir)
 }
 
+/// Unmounts and removes the mount points in `dir`. This does not recurse, so a volume's files are safe even if a
+/// program that an earlier attempt has started mounts one meanwhile.
+pub(crate) fn remove_mount_points(dir: &Path) -> io::Result<()> {
+    let points = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        points => points?,
+    };
+    unmount_below(dir)?;
+    for point in points {
+        fs::remove_dir(point?.path())?;
+    }
+    Ok(())
+}
+
 /// Ensures that mounts below `dir` propagate to and from containers. Under systemd all mounts are shared already.
 /// Elsewhere `dir` becomes a mount of its own, which [`undo_make_shared`] removes.
 pub(crate) fn make_shared(dir: &Path) -> io::Result<()> {

@@ -4,8 +4,10 @@
 mod atomic_writer;
 mod claim;
 pub(crate) mod csi;
+mod disk;
 mod empty_dir;
 pub(crate) mod error;
+mod expand;
 mod fs_group;
 pub(crate) mod host_path;
 pub(crate) mod image;

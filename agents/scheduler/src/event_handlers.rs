@@ -104,8 +104,9 @@ impl LeaderState {
     }
 
     pub(crate) fn volume_changed(&mut self, change: &Change<PersistentVolume>) {
-        // Binding shows up as a change to the claim, so only new volumes matter.
-        if change.old.is_none() {
+        // Binding shows up as a change to the claim, so only new and available volumes matter.
+        let phase = change.new.as_ref().and_then(|volume| volume.status.as_ref()?.phase.as_deref());
+        if change.old.is_none() || phase == Some("Available") {
             self.retry(|_| true);
         }
     }

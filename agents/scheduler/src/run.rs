@@ -293,9 +293,13 @@ impl Scheduler {
                 "uid": claim.uid(), "resourceVersion": claim.resource_version(),
                 "annotations": {SELECTED_NODE: node},
             }});
-            if let Err(error) = api.patch(&name, &PatchParams::default(), &Patch::Merge(chosen)).await {
-                tracing::debug!(claim = name, node, %error, "failed to set the selected node on the claim");
-                is_chosen = false;
+            match api.patch(&name, &PatchParams::default(), &Patch::Merge(chosen)).await {
+                // Otherwise the next pod could count on the same volume.
+                Ok(written) => self.caches.storage.wait_for_claim(&written).await,
+                Err(error) => {
+                    tracing::debug!(claim = name, node, %error, "failed to set the selected node on the claim");
+                    is_chosen = false;
+                }
             }
         }
         is_chosen

@@ -62,6 +62,8 @@ pub struct VolumeView {
     pub classes: BTreeMap<String, Arc<StorageClass>>,
     /// The published capacities of each class of an unbound claim whose driver tracks capacity.
     pub capacities: BTreeMap<String, Vec<Arc<CSIStorageCapacity>>>,
+    /// By node, the claims of other pods that are about to be bound to existing volumes there.
+    pub promised: BTreeMap<String, Vec<Arc<PersistentVolumeClaim>>>,
     /// `None` if the pod has no claims.
     pub attachments: Option<Box<dyn Attachments>>,
 }
@@ -79,6 +81,8 @@ pub struct CsiVolume {
 pub trait Attachments: std::fmt::Debug + Send + Sync {
     /// Returns the number of volumes that `driver` can attach to `node`, if that is limited.
     fn limit(&self, node: &str, driver: &str) -> Option<usize>;
+    /// Returns whether `node` lacks `driver`, and the driver keeps pods off such nodes (KEP-5030).
+    fn is_missing(&self, node: &str, driver: &str) -> bool;
     /// Returns the CSI volume that a claim has or will get.
     fn volume_of(&self, claim: &ObjectKey) -> Option<CsiVolume>;
     /// Returns the volumes that have a VolumeAttachment to `node`.

@@ -8,7 +8,10 @@ use client::k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 use client::kube::ResourceExt;
-use client::volume_claims::{attachments_on, claim_names, class_of, csi, is_bound, volume_name};
+use client::volume_claims::{
+    NO_PROVISIONER, SELECTED_NODE, annotation, attachments_on, claim_names, class_of, csi, is_bound,
+    volume_name,
+};
 use client::{Informer, Informers, ObjectKey};
 
 use crate::event_handlers::{LeaderState, Slot, handler};
@@ -90,7 +93,28 @@ impl StorageCaches {
                 view.capacities.insert(name, published);
             }
         }
+        let is_static = |claim: &PersistentVolumeClaim| {
+            !is_bound(claim)
+                && view.classes.get(class_of(claim)).is_some_and(|class| class.provisioner == NO_PROVISIONER)
+        };
+        if view.claims.values().any(|claim| is_static(claim)) {
+            for other in self.claims.list() {
+                if let Some(node) = annotation(&other, SELECTED_NODE)
+                    && is_static(&other)
+                    && other.metadata.deletion_timestamp.is_none()
+                    && !view.claims.contains_key(&ObjectKey::of(other.as_ref()))
+                {
+                    view.promised.entry(node.to_owned()).or_default().push(other.clone());
+                }
+            }
+        }
         view
+    }
+
+    /// Waits until the cache has a claim that the scheduler has just written.
+    pub(crate) async fn wait_for_claim(&self, written: &PersistentVolumeClaim) {
+        let version = written.resource_version().and_then(|version| version.parse().ok());
+        self.claims.wait_for_version(version.unwrap_or(0)).await;
     }
 
     fn csi_volume(&self, name: &str) -> Option<CsiVolume> {
@@ -104,6 +128,15 @@ impl Attachments for StorageCaches {
         let node = self.csi_nodes.get(&ObjectKey::new("", node))?;
         let entry = node.spec.drivers.iter().find(|entry| entry.name == driver)?;
         entry.allocatable.as_ref()?.count?.try_into().ok()
+    }
+
+    fn is_missing(&self, node: &str, driver: &str) -> bool {
+        let declared = self.drivers.get(&ObjectKey::new("", driver));
+        if declared.is_none_or(|declared| declared.spec.prevent_pod_scheduling_if_missing != Some(true)) {
+            return false;
+        }
+        let node = self.csi_nodes.get(&ObjectKey::new("", node));
+        node.is_none_or(|node| node.spec.drivers.iter().all(|entry| entry.name != driver))
     }
 
     fn volume_of(&self, key: &ObjectKey) -> Option<CsiVolume> {

@@ -14,7 +14,7 @@ use controllers::certificates::CertificateController;
 use controllers::framework::resource_monitors::ResourceMonitors;
 use controllers::garbage_collector::GarbageCollector;
 use controllers::namespace::NamespaceController;
-use controllers::volumes::protection::{ClaimProtection, VolumeProtection};
+use controllers::volumes::protection::{AttributesClassProtection, ClaimProtection, VolumeProtection};
 use controllers::{Controller, ControllersConfig, FencedClient};
 use master::{CsrSigner, Loopback};
 use scheduler::SchedulerConfig;
@@ -107,6 +107,7 @@ fn select(set: ControllerSet, informers: &Arc<Informers>, cluster: Cluster) -> V
             // Admission gives claims and volumes a finalizer, which would keep them and their namespace.
             Arc::new(ClaimProtection::new(informers)),
             Arc::new(VolumeProtection::new(informers)),
+            Arc::new(AttributesClassProtection::new(informers)),
         ],
         ControllerSet::All => {
             let config = ControllersConfig {

@@ -32,6 +32,8 @@ use crate::util::pod::{is_finished, is_terminating, node_name};
 
 /// The time after which a volume is detached from a node that is not ready, as upstream.
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(360);
+/// The time after which pods are told that no attacher has responded, as upstream.
+const ATTACH_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// The controller that creates and deletes VolumeAttachments. Keys identify volumes, which serializes the
 /// decisions for each volume across nodes.
@@ -79,17 +81,17 @@ impl Controller for VolumeAttacher {
     }
 
     fn watch(&self, queue: &Queue) {
-        // Enqueue only CSI volumes.
+        // Enqueue only CSI volumes, and deleted ones, which may have left attachments.
         let (own, volumes) = (queue.clone(), self.volumes.clone());
         let enqueue_volume = move |volume: &str| {
             let key = ObjectKey::new("", volume);
-            if volumes.get(&key).is_some_and(|volume| csi(&volume).is_some()) {
+            if !volume.is_empty() && volumes.get(&key).is_none_or(|volume| csi(&volume).is_some()) {
                 own.add(key);
             }
         };
         let enqueue = enqueue_volume.clone();
         self.volumes.on_change(move |change| {
-            if let Some(volume) = &change.new {
+            if let Some(volume) = change.latest() {
                 enqueue(volume.metadata.name.as_deref().unwrap_or_default());
             }
         });
@@ -102,10 +104,10 @@ impl Controller for VolumeAttacher {
         let enqueue = enqueue_volume.clone();
         self.attachments.on_change(move |change| {
             let Some(attachment) = change.latest() else { return };
-            // A deletion may unblock another node, and a new error must be reported to the pods.
+            // A deletion may unblock another node, and the pods must hear of a new error or of a silent attacher.
             let has_new_error =
                 |new: &VolumeAttachment| attach_error(new) != change.old.as_deref().and_then(attach_error);
-            if change.new.as_deref().is_none_or(has_new_error) {
+            if change.old.is_none() || change.new.as_deref().is_none_or(has_new_error) {
                 enqueue(attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default());
             }
         });
@@ -149,15 +151,17 @@ impl Controller for VolumeAttacher {
 
     fn keys(&self) -> Vec<ObjectKey> {
         let volumes = self.volumes.list();
-        volumes.iter().filter(|v| csi(v).is_some()).map(|v| ObjectKey::of(v.as_ref())).collect()
+        let mut keys: BTreeSet<_> =
+            volumes.iter().filter(|v| csi(v).is_some()).map(|v| ObjectKey::of(v.as_ref())).collect();
+        for attachment in self.attachments.list() {
+            keys.extend(
+                attachment.spec.source.persistent_volume_name.iter().map(|name| ObjectKey::new("", name)),
+            );
+        }
+        Vec::from_iter(keys)
     }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        let Some(volume) = self.volumes.get(key) else { return Plan::default() };
-        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-        let claim =
-            ObjectKey::new(claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
-        let driver = csi(&volume).and_then(|csi| self.drivers.get(&ObjectKey::new("", &csi.driver)));
         let index = Index {
             name: "volume",
             values: |attachment: &VolumeAttachment| {
@@ -168,6 +172,13 @@ impl Controller for VolumeAttacher {
         let nodes = attachments
             .iter()
             .filter_map(|attachment| self.nodes.get(&ObjectKey::new("", &attachment.spec.node_name)));
+        let Some(volume) = self.volumes.get(key) else {
+            return plan_orphans(&key.name, &attachments, &Vec::from_iter(nodes), now);
+        };
+        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+        let claim =
+            ObjectKey::new(claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
+        let driver = csi(&volume).and_then(|csi| self.drivers.get(&ObjectKey::new("", &csi.driver)));
         plan(&View {
             volume: &volume,
             driver: driver.as_deref(),
@@ -222,6 +233,22 @@ pub fn plan(view: &View<'_>) -> Plan {
                     actions.push(Action::warning(*pod, "FailedAttachVolume", message.clone()));
                 }
             }
+            (Some(pods), None) if attachment.status.as_ref().is_none_or(|status| !status.attached) => {
+                let Some(created) = &attachment.metadata.creation_timestamp else { continue };
+                let waited = Duration::try_from(view.now.duration_since(created.0)).unwrap_or_default();
+                if waited < ATTACH_WAIT_MAX {
+                    delays.push(ATTACH_WAIT_MAX.saturating_sub(waited));
+                    continue;
+                }
+                let message = format!(
+                    "AttachVolume.Attach failed for volume {name:?} : timed out waiting for external-attacher of {} \
+                     CSI driver to attach volume {}",
+                    csi.driver, csi.volume_handle
+                );
+                actions.extend(
+                    pods.iter().map(|pod| Action::warning(*pod, "FailedAttachVolume", message.clone())),
+                );
+            }
             (None, _) if attachment.metadata.deletion_timestamp.is_none() => {
                 let node = view.nodes.iter().find(|found| found.metadata.name.as_deref() == Some(node));
                 match node.and_then(|node| detach_delay(csi, node, view.now)) {
@@ -255,6 +282,41 @@ pub fn plan(view: &View<'_>) -> Plan {
                 },
             }),
         });
+    }
+    Plan { actions, requeue_after: delays.into_iter().min() }
+}
+
+/// Detaches a volume whose PersistentVolume is gone. Only the attachers that call their driver keep that from happening.
+fn plan_orphans(
+    volume: &str,
+    attachments: &[Arc<VolumeAttachment>],
+    nodes: &[Arc<Node>],
+    now: Timestamp,
+) -> Plan {
+    let (mut actions, mut delays) = (Vec::new(), Vec::new());
+    for attachment in attachments.iter().filter(|attachment| attachment.metadata.deletion_timestamp.is_none())
+    {
+        let spec = &attachment.spec;
+        let name = attachment.metadata.name.as_deref().unwrap_or_default();
+        let is_managed = name.strip_prefix("csi-").is_some_and(|hash| hash.len() == 64);
+        if !is_managed || spec.source.persistent_volume_name.as_deref() != Some(volume) {
+            continue;
+        }
+        let node = nodes.iter().find(|node| node.metadata.name.as_ref() == Some(&spec.node_name));
+        // Only a node that still uses the volume knows its handle.
+        let delay = node.and_then(|node| {
+            let in_use = volumes_in_use(node).iter().filter_map(|unique| unique.split_once('^'));
+            let mut sources = in_use.map(|(_, handle)| CSIPersistentVolumeSource {
+                driver: spec.attacher.clone(),
+                volume_handle: handle.to_owned(),
+                ..CSIPersistentVolumeSource::default()
+            });
+            detach_delay(&sources.find(|csi| attachment_name(csi, &spec.node_name) == name)?, node, now)
+        });
+        match delay {
+            Some(delay) => delays.push(delay),
+            None => actions.push(Action::delete(attachment.as_ref(), "")),
+        }
     }
     Plan { actions, requeue_after: delays.into_iter().min() }
 }

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use client::k8s_openapi::api::storage::v1::StorageClass;
+use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use client::kube::ResourceExt;
 use client::volume_claims::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, CLASS, SELECTED_NODE, annotation, best_volume, class_of,
     is_reserved_for, satisfies, volume_name,
 };
-use client::{Informer, Informers, ObjectKey};
+use client::{Informer, Informers, ObjectKey, quantity};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -26,6 +28,9 @@ const RESYNC: Duration = Duration::from_secs(15);
 /// The annotations that mark a default StorageClass.
 const IS_DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+
+/// PV annotation from the resizer: the size of the file system, which no node has expanded yet.
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 /// The volume binder. Keys identify claims.
 pub struct VolumeBinder {
@@ -180,7 +185,7 @@ pub fn plan(view: &View<'_>) -> Plan {
             }
             let message = format!(
                 "Cannot bind to requested volume {named:?}: requested PV does not satisfy the claim's size, class, \
-                 volume mode, access modes or selector"
+                 volume mode, attributes class, access modes or selector"
             );
             let mut actions = pending(claim);
             actions.push(Action::warning(claim, "VolumeMismatch", message));
@@ -275,7 +280,18 @@ fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Vec<Action>
     let status = claim.status.clone().unwrap_or_default();
     if claim_phase(claim) != "Bound" || status.access_modes != spec.access_modes || status.capacity.is_none()
     {
-        let status = json!({"phase": "Bound", "accessModes": spec.access_modes, "capacity": spec.capacity});
+        let mut status =
+            json!({"phase": "Bound", "accessModes": spec.access_modes, "capacity": spec.capacity});
+        let unexpanded = volume.annotations().get(PRE_RESIZE_CAPACITY).cloned().map(Quantity);
+        if let Some(size) = unexpanded.filter(|size| quantity::units(size).is_some_and(|bytes| bytes > 0)) {
+            status["capacity"]["storage"] = json!(size);
+        }
+        // From here on, the resizer owns this field.
+        if let Some(class) = spec.volume_attributes_class_name
+            && claim_phase(claim) == "Pending"
+        {
+            status["currentVolumeAttributesClassName"] = json!(class);
+        }
         actions.push(patch_status(claim, status));
     }
     actions

@@ -1,28 +1,32 @@
-//! Storage object in use protection: removes the protection finalizers from volumes and claims that are no
-//! longer in use. The upstream counterparts are `pvprotection` and `pvcprotection` in
-//! `pkg/controller/volume`.
+//! Storage object in use protection: removes the protection finalizers from volumes, claims and
+//! VolumeAttributesClasses that are no longer in use. The upstream counterparts are `pvprotection`, `pvcprotection`
+//! and `vacprotection` in `pkg/controller/volume`.
 
 use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use client::k8s_openapi::api::storage::v1::VolumeAttributesClass;
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::Resource;
 use client::volume_claims::{claim_name, claim_names, is_owned_by_pod};
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{patch, volume_phase};
-use crate::framework::action::Action;
+use super::{claim_phase, patch, volume_phase};
+use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 use crate::framework::handlers::{enqueue_on_change, keys_of};
 use crate::util::lookup;
-use crate::util::pod::node_name;
+use crate::util::pod::{is_finished, node_name};
 
 /// The finalizer that protects a bound volume.
 pub const VOLUME: &str = "kubernetes.io/pv-protection";
 /// The finalizer that protects a claim in use.
 pub const CLAIM: &str = "kubernetes.io/pvc-protection";
+/// The finalizer that protects a VolumeAttributesClass in use.
+pub const ATTRIBUTES_CLASS: &str = "kubernetes.io/vac-protection";
 
 /// The controller that removes the finalizer from deleted volumes that are not bound.
 pub struct VolumeProtection {
@@ -65,7 +69,8 @@ impl Controller for VolumeProtection {
     }
 }
 
-/// The controller that removes the finalizer from deleted claims that no pod uses.
+/// The controller that removes the finalizer from deleted claims that no pod uses, and maintains the `Unused`
+/// condition of the others.
 pub struct ClaimProtection {
     claims: Informer<PersistentVolumeClaim>,
     pods: Informer<Pod>,
@@ -95,8 +100,11 @@ impl Controller for ClaimProtection {
         enqueue_on_change(&self.claims, queue);
         let queue = queue.clone();
         self.pods.on_change(move |change| {
-            let is_done = change.new.as_ref().is_none_or(|pod| is_shut_down(pod));
-            if let Some(pod) = change.latest().filter(|_| is_done) {
+            let state = |pod: &Arc<Pod>| (pod.metadata.uid.clone(), is_shut_down(pod), is_finished(pod));
+            if change.old.as_ref().map(state) == change.new.as_ref().map(state) {
+                return;
+            }
+            for pod in change.old.iter().chain(&change.new) {
                 let namespace = pod.metadata.namespace.clone().unwrap_or_default();
                 claim_names(pod).into_iter().for_each(|name| queue.add(ObjectKey::new(&namespace, name)));
             }
@@ -107,14 +115,120 @@ impl Controller for ClaimProtection {
         keys_of(&self.claims)
     }
 
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        let Some(claim) = self.claims.get(key) else { return Plan::default() };
+        let pods = lookup::pods_with_claim(&self.pods, &key.namespace, &key.name);
+        let action = match claim.metadata.deletion_timestamp {
+            Some(_) => protect(claim.as_ref(), CLAIM, is_used(&claim, &pods)),
+            None => update_unused(&claim, &pods, now),
+        };
+        Vec::from_iter(action).into()
+    }
+}
+
+/// The controller that removes the finalizer from deleted VolumeAttributesClasses that nothing refers to.
+pub struct AttributesClassProtection {
+    classes: Informer<VolumeAttributesClass>,
+    claims: Informer<PersistentVolumeClaim>,
+    volumes: Informer<PersistentVolume>,
+}
+
+impl AttributesClassProtection {
+    /// Creates the controller on the shared informers.
+    pub fn new(informers: &Informers) -> AttributesClassProtection {
+        AttributesClassProtection { classes: informers.of(), claims: informers.of(), volumes: informers.of() }
+    }
+}
+
+impl Controller for AttributesClassProtection {
+    fn name(&self) -> &'static str {
+        "volumeattributesclass-protection-controller"
+    }
+
+    fn queue_name(&self) -> &'static str {
+        "vacprotection"
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.classes), CacheRef::new(&self.claims), CacheRef::new(&self.volumes)]
+    }
+
+    fn watch(&self, queue: &Queue) {
+        enqueue_on_change(&self.classes, queue);
+        let own = queue.clone();
+        self.claims.on_change(move |change| {
+            for name in change.old.as_deref().into_iter().flat_map(classes_of_claim) {
+                own.add(ObjectKey::new("", name));
+            }
+        });
+        let queue = queue.clone();
+        self.volumes.on_change(move |change| {
+            if let Some(name) = change.old.as_deref().and_then(class_of_volume) {
+                queue.add(ObjectKey::new("", name));
+            }
+        });
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        keys_of(&self.classes)
+    }
+
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let Some(claim) = self.claims.get(key).filter(|claim| claim.metadata.deletion_timestamp.is_some())
+        let Some(class) = self.classes.get(key).filter(|class| class.metadata.deletion_timestamp.is_some())
         else {
             return Plan::default();
         };
-        let is_used = is_used(&claim, &lookup::pods_with_claim(&self.pods, &key.namespace, &key.name));
-        protect(claim.as_ref(), CLAIM, is_used).into_iter().collect::<Vec<_>>().into()
+        let is_used = self.volumes.list().iter().any(|volume| class_of_volume(volume) == Some(&key.name))
+            || self.claims.list().iter().any(|claim| classes_of_claim(claim).any(|name| name == key.name));
+        Vec::from_iter(protect(class.as_ref(), ATTRIBUTES_CLASS, is_used)).into()
     }
+}
+
+fn class_of_volume(volume: &PersistentVolume) -> Option<&str> {
+    volume.spec.as_ref()?.volume_attributes_class_name.as_deref()
+}
+
+/// Returns the VolumeAttributesClasses that a claim asks for, has, and is changing to.
+fn classes_of_claim(claim: &PersistentVolumeClaim) -> impl Iterator<Item = &str> {
+    let status = claim.status.as_ref();
+    let names = [
+        claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref()),
+        status.and_then(|status| status.current_volume_attributes_class_name.as_deref()),
+        status.and_then(|status| {
+            status.modify_volume_status.as_ref()?.target_volume_attributes_class_name.as_deref()
+        }),
+    ];
+    names.into_iter().flatten()
+}
+
+/// Records since when a bound claim has had, or has not had, an unfinished pod (KEP-5541).
+fn update_unused(claim: &PersistentVolumeClaim, pods: &[Arc<Pod>], now: Timestamp) -> Option<Action> {
+    let is_wanted = pods.iter().filter(|pod| !is_finished(pod)).any(|pod| {
+        let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        volumes.any(|volume| {
+            claim_name(pod, volume) == claim.metadata.name
+                && (volume.ephemeral.is_none() || is_owned_by_pod(claim, pod))
+        })
+    });
+    let (status, reason, message) = if is_wanted {
+        ("False", "PodUsingPVC", "A pod is currently referencing this PVC")
+    } else {
+        ("True", "NoPodsUsingPVC", "No pods are currently referencing this PVC")
+    };
+    let before = claim.status.as_ref()?.conditions.as_deref().unwrap_or_default();
+    if claim_phase(claim) != "Bound" || before.iter().any(|old| old.type_ == "Unused" && old.status == status)
+    {
+        return None;
+    }
+    let mut conditions: Vec<Value> =
+        before.iter().filter(|old| old.type_ != "Unused").map(|old| json!(old)).collect();
+    conditions.push(json!({
+        "type": "Unused", "status": status, "reason": reason, "message": message, "lastTransitionTime": Time(now),
+    }));
+    // The resizer and the kubelet write to the same list.
+    let metadata = json!({"resourceVersion": claim.metadata.resource_version});
+    let patch = json!({"metadata": metadata, "status": {"conditions": conditions}});
+    Some(Action::Patch { target: Target::of(claim), subresource: "status", patch })
 }
 
 /// Returns whether any pod uses a claim. Unscheduled pods do not count, because a kubelet would reject a
@@ -150,8 +264,6 @@ pub fn protect<K: Resource<DynamicType = ()>>(object: &K, finalizer: &str, is_us
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
 
     #[test]
@@ -161,8 +273,7 @@ mod tests {
                 serde_json::from_value(json!({"metadata": {"name": "v", "finalizers": ["own", VOLUME]}}))
                     .expect("valid volume");
             if deleted {
-                volume.metadata.deletion_timestamp =
-                    Some(client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(Timestamp::UNIX_EPOCH));
+                volume.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
             }
             let left = protect(&volume, VOLUME, used).map(|action| match action {
                 Action::Patch { patch, .. } => patch["metadata"]["finalizers"].clone(),

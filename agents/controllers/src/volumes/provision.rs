@@ -35,6 +35,8 @@ enum ProvisionError {
     Selector,
     #[error("block volume provisioning is not supported")]
     Block,
+    #[error("a local-path volume cannot have a {0}; use the StorageClass of a CSI driver")]
+    NeedsDriver(&'static str),
 }
 
 /// Provisions a local-path volume for a claim, or annotates the claim for an external provisioner.
@@ -112,6 +114,13 @@ fn local_path(
     }
     if spec.volume_mode.as_deref() == Some("Block") {
         return Err(ProvisionError::Block);
+    }
+    // An empty directory would pass for a restored snapshot.
+    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        return Err(ProvisionError::NeedsDriver("data source"));
+    }
+    if spec.volume_attributes_class_name.as_ref().is_some_and(|name| !name.is_empty()) {
+        return Err(ProvisionError::NeedsDriver("VolumeAttributesClass"));
     }
     let modes = spec.access_modes.unwrap_or_default();
     if !modes.iter().all(|mode| matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod")) {

@@ -3,7 +3,7 @@
 
 use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use client::volume_claims::{
-    BOUND_BY_CONTROLLER, LOCAL_PATH, PROVISIONED_BY, REMOVE_DIRS, dirs_to_remove, volume_name,
+    BOUND_BY_CONTROLLER, LOCAL_PATH, PROVISIONED_BY, REMOVE_DIRS, csi, dirs_to_remove, volume_name,
 };
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -185,6 +185,7 @@ fn reclaim(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
         Some(LOCAL_PATH) => remove(volume, node),
         // The external provisioner deletes the volume.
         Some(_) => Vec::new(),
+        None if csi(volume).is_some() => Vec::new(),
         None if volume_phase(volume) == "Failed" => Vec::new(),
         None => {
             let name = volume.metadata.name.as_deref().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Image volumes and raw block volumes.
+//! Image volumes, raw block volumes and local disks.
 
 use std::process::Command;
 
@@ -99,10 +99,33 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
             "volumeDevices": [{ "name": "d", "devicePath": "/dev/xvda" }],
         });
         assert_eq!(termination_message(&api, pod("writes", script, writes)).await?, "on the disk");
+
+        // As a file system, the disk is formatted for its first pod only.
+        api.put(
+            "/api/v1/persistentvolumes/disk",
+            json!({ "metadata": { "name": "disk", "annotations": { "pv.beta.kubernetes.io/gid": "777" } },
+                "spec": { "claimRef": { "uid": "u-claim" }, "local": { "path": device.0 } } }),
+        );
+        api.put(
+            "/api/v1/namespaces/default/persistentvolumeclaims/disk",
+            json!({ "metadata": { "name": "disk", "uid": "u-claim" },
+                "spec": { "volumeName": "disk" }, "status": { "phase": "Bound" } }),
+        );
+        let script =
+            "/bin/busybox id -G >>/data/log; /bin/busybox grep -c 777 /data/log >/dev/termination-log";
+        let mounts = json!({
+            "volumes": [
+                { "name": "d", "persistentVolumeClaim": { "claimName": "disk" } },
+                { "name": "unused", "persistentVolumeClaim": { "claimName": "absent" } },
+            ],
+            "volumeMounts": [{ "name": "d", "mountPath": "/data" }],
+        });
+        assert_eq!(termination_message(&api, pod("formats", script, mounts.clone())).await?, "1");
+        assert_eq!(termination_message(&api, pod("keeps", script, mounts)).await?, "2");
     } else {
         report_skipped("a loop device; only the block volume check was skipped");
     }
-    for pod in ["first", "reads", "misses", "nested", "writes"] {
+    for pod in ["first", "reads", "misses", "nested", "writes", "formats", "keeps"] {
         let path = format!("{PODS}/{pod}");
         if let Some(mut ending) = api.get(&path) {
             ending["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");

@@ -609,7 +609,19 @@ impl Worker {
                 if self.sandbox_due.elapsed() >= SANDBOX_BACKOFF_RESET {
                     self.sandbox_backoff.reset();
                 }
-                let created = self.shared.runtime.create_sandbox(pod, *attempt, now).await;
+                let created = match self.shared.runtime.mount_external_volumes(pod).await {
+                    Ok(()) => self.shared.runtime.create_sandbox(pod, *attempt, now).await,
+                    Err(error) if error.is_attach_limit() => {
+                        self.fail(
+                            "VolumeAttachmentLimitExceeded",
+                            format!("Pod was rejected: {error}"),
+                            None,
+                            false,
+                        );
+                        return StepResult::Progress;
+                    }
+                    Err(_) => Err(()),
+                };
                 self.sandbox_due = Instant::now() + self.sandbox_backoff.next_delay();
                 match created {
                     Ok(()) => StepResult::Progress,
@@ -763,7 +775,7 @@ impl Worker {
         self.csi_refresh.try_join_next();
         if self.csi_refresh.is_empty() && self.csi_volumes_at.elapsed() >= CSI_VOLUMES_REFRESH {
             let (shared, pod) = (self.shared.clone(), desired.pod.clone());
-            self.csi_refresh.spawn(async move { shared.runtime.refresh_csi_volumes(&pod).await });
+            self.csi_refresh.spawn(async move { shared.runtime.refresh_external_volumes(&pod).await });
             self.csi_volumes_at = Instant::now();
         }
     }

@@ -100,7 +100,15 @@ impl RuntimeManager {
         cri_config::sandbox(&self.node.config, pod, attempt, &Resolver::default())
     }
 
-    /// Sets up a pod's volumes and creates its sandbox. Failures are reported only as events.
+    /// Sets up a pod's claims, CSI and NFS volumes, and reports a failure as an event.
+    pub(crate) async fn mount_external_volumes(&self, pod: &Pod) -> Result<(), VolumeError> {
+        let node = self.node.nodes.get(&client::ObjectKey::new("", &self.node.config.node_name));
+        self.volumes.set_up_external(pod, node.as_deref()).await.inspect_err(|error| {
+            self.node.events.warning(PodIdentity::of(pod).reference(None), "FailedMount", error.to_string());
+        })
+    }
+
+    /// Sets up a pod's other volumes and creates its sandbox. Failures are reported only as events.
     pub(crate) async fn create_sandbox(&self, pod: &Pod, attempt: u32, now: Timestamp) -> Result<(), ()> {
         let identity = PodIdentity::of(pod);
         if attempt > 0 {
@@ -114,7 +122,6 @@ impl RuntimeManager {
         let unmounted = |error: VolumeError| {
             self.node.events.warning(identity.reference(None), "FailedMount", error.to_string());
         };
-        self.volumes.set_up_external(pod).await.map_err(&unmounted)?;
         // Set up the other volumes only when the pod is next in line, which spreads their API requests over a burst.
         let next = self.limiter.next_sandbox().await;
         self.volumes.set_up(&self.content(pod, &[], true, now)).await.map_err(&unmounted)?;
@@ -196,9 +203,9 @@ impl RuntimeManager {
         }
     }
 
-    /// Expands and republishes a pod's CSI volumes.
-    pub(crate) async fn refresh_csi_volumes(&self, pod: &Pod) {
-        self.volumes.refresh_csi(pod).await;
+    /// Expands and republishes a pod's external volumes.
+    pub(crate) async fn refresh_external_volumes(&self, pod: &Pod) {
+        self.volumes.refresh_external(pod).await;
     }
 
     fn content<'a>(
@@ -474,6 +481,11 @@ impl RuntimeManager {
             config: &self.node.config,
         };
         let mut config = cri_config::container(pod, spec, inputs)?;
+        if let Some(security) = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut()) {
+            security
+                .supplemental_groups
+                .extend(locations.values().filter_map(|location| location.group).map(i64::from));
+        }
         device_options.apply(&mut config, &self.node.config.root_dir);
         Ok((config, sub_paths))
     }

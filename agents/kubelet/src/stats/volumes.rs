@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use transport::BoxError;
 
 use crate::pod::identity::{PodIdentity, runtime_uid};
-use crate::volumes::manager::{Meter, VolumeManager, is_external, volumes};
+use crate::volumes::manager::{Meter, VolumeManager, used_external};
 use crate::volumes::usage::Usage;
 
 /// Interval between measurements, as upstream.
@@ -65,8 +65,9 @@ impl VolumeStats {
                     tokio::spawn(Box::pin(follow(manager.clone(), pod.clone(), volume.clone(), sender)));
                 Tracked { latest, _task: AbortOnDropHandle::new(task) }
             };
-            let external = volumes(pod).filter(|volume| is_external(volume));
-            tracked.entry(runtime_uid(pod).to_owned()).or_insert_with(|| external.map(start).collect());
+            tracked
+                .entry(runtime_uid(pod).to_owned())
+                .or_insert_with(|| used_external(pod).into_iter().map(start).collect());
         }
     }
 

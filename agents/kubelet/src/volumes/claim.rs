@@ -9,24 +9,62 @@ use client::k8s_openapi::api::core::v1::{
 use client::kube::ResourceExt;
 use client::volume_claims::{LOCAL_PATH, PROVISIONED_BY, is_owned_by_pod};
 
+use crate::pod::spec::all_containers;
 use crate::volumes::csi::source::Source;
+use crate::volumes::disk::Local;
 use crate::volumes::error::ClaimError;
 use crate::volumes::host_path::DIR_MODE;
 use crate::volumes::nfs::Export;
+
+/// Upstream's plugin for `local` volumes.
+pub(crate) const LOCAL_PLUGIN: &str = "kubernetes.io/local-volume";
+/// PV annotation: a group that the containers of its pods join.
+const GROUP: &str = "pv.beta.kubernetes.io/gid";
 
 /// The storage that backs a claim on this node.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Backing {
     /// A hostPath, and the mode to use if its directory is created.
     HostPath(HostPathVolumeSource, u32),
-    /// An existing directory or mounted disk.
-    Local(PathBuf),
+    /// An existing directory, or a disk to mount.
+    Local(Local),
     /// A raw block device.
     Device(PathBuf),
     /// A volume of a CSI driver.
     Csi(Box<Source>),
     /// An export of an NFS server.
     Nfs(Export),
+}
+
+impl Backing {
+    /// Returns the name of upstream's volume plugin.
+    pub(crate) fn plugin(&self) -> String {
+        match self {
+            Backing::HostPath(..) => "kubernetes.io/host-path".to_owned(),
+            Backing::Local(_) | Backing::Device(_) => LOCAL_PLUGIN.to_owned(),
+            Backing::Csi(source) => format!("kubernetes.io/csi:{}", source.driver()),
+            Backing::Nfs(_) => "kubernetes.io/nfs".to_owned(),
+        }
+    }
+}
+
+/// Returns the group that gives access to a PersistentVolume's files, if it names one.
+pub(crate) fn group(volume: &PersistentVolume) -> Option<u32> {
+    volume.annotations().get(GROUP)?.parse().ok()
+}
+
+/// Checks that the containers use the pod's volume `name` as what its claim provides: a device or a file system.
+pub(crate) fn check_mode(claim: &PersistentVolumeClaim, pod: &Pod, name: &str) -> Result<(), ClaimError> {
+    let is_block = claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block");
+    for container in pod.spec.iter().flat_map(all_containers) {
+        if is_block && container.volume_mounts.iter().flatten().any(|mount| mount.name == name) {
+            return Err(ClaimError::MountedDevice(name.to_owned()));
+        }
+        if !is_block && container.volume_devices.iter().flatten().any(|device| device.name == name) {
+            return Err(ClaimError::PassedFileSystem(name.to_owned()));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the name of the PersistentVolume that a claim is bound to, if the pod may use it.
@@ -70,7 +108,8 @@ pub(crate) fn backing(
     }
     let path = spec.local.as_ref().map(|local| &local.path);
     let path = path.or(spec.host_path.as_ref().map(|host| &host.path));
-    if let (Some("Block"), Some(path)) = (spec.volume_mode.as_deref(), path) {
+    if spec.volume_mode.as_deref() == Some("Block") {
+        let path = path.ok_or_else(|| ClaimError::NoBlockPlugin(name.to_owned()))?;
         return Ok(Backing::Device(PathBuf::from(path)));
     }
     if let Some(source) = &spec.host_path {
@@ -79,7 +118,11 @@ pub(crate) fn backing(
         let is_provisioned = provisioner.is_some_and(|provisioner| provisioner == LOCAL_PATH);
         Ok(Backing::HostPath(source.clone(), if is_provisioned { 0o777 } else { DIR_MODE }))
     } else if let Some(source) = &spec.local {
-        Ok(Backing::Local(PathBuf::from(&source.path)))
+        Ok(Backing::Local(Local {
+            path: PathBuf::from(&source.path),
+            fs_type: source.fs_type.as_deref().filter(|name| !name.is_empty()).unwrap_or("ext4").to_owned(),
+            options: spec.mount_options.clone().unwrap_or_default(),
+        }))
     } else if let Some(source) = &spec.nfs {
         Ok(Backing::Nfs(Export {
             source: source.clone(),
@@ -149,7 +192,8 @@ mod tests {
             backing(&Pod::default(), volume, claim).map_err(|error| error.to_string())
         };
         let local = volume(json!({ "local": { "path": "/data/v" } }));
-        assert_eq!(backing(&local, &claim(json!({}))), Ok(Backing::Local("/data/v".into())));
+        let expected = Local { path: "/data/v".into(), fs_type: "ext4".to_owned(), options: Vec::new() };
+        assert_eq!(backing(&local, &claim(json!({}))), Ok(Backing::Local(expected)));
         let host = volume(json!({ "hostPath": { "path": "/data/v", "type": "DirectoryOrCreate" } }));
         assert!(matches!(backing(&host, &claim(json!({}))), Ok(Backing::HostPath(_, 0o755))));
         let mut provisioned = host;

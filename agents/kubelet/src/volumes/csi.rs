@@ -6,13 +6,13 @@
 //! # Invariants
 //! - A volume is in the Node's `status.volumesInUse` from before its attachment is checked until it is unstaged,
 //!   so the attach/detach controller does not detach it meanwhile.
-//! - A pod's `vol_data.json` exists from before the first call to the driver until the last has succeeded, so a
-//!   restarted kubelet can undo every call.
+//! - A `vol_data.json` exists from before the first call to the driver until the last has succeeded, so a restarted
+//!   kubelet can undo every call. It is in the pod's directory until the volume is unpublished, and then beside the
+//!   staging directory.
 //! - Calls that change one volume never overlap.
 
 mod api;
 pub(crate) mod error;
-mod expand;
 pub(crate) mod mounter;
 mod node_info;
 mod registration;

@@ -8,6 +8,7 @@ use client::kube;
 use crate::cri::CriError;
 use crate::pod::error::ResolveError;
 use crate::volumes::csi::error::CsiError;
+use crate::volumes::disk::DiskError;
 use crate::volumes::nfs::NfsError;
 use crate::volumes::pod_certificate::PodCertificateError;
 use crate::volumes::token::TokenError;
@@ -23,6 +24,16 @@ pub(crate) enum VolumeError {
          failed to process volumes=[{volume}]: {source}"
     )]
     Unresolved { volume: String, source: Box<ClaimError> },
+    #[error("MountVolume.NodeAffinity check failed for volume {0:?} : no matching NodeSelectorTerms")]
+    NodeAffinity(String),
+}
+
+impl VolumeError {
+    /// Returns whether the node can attach no more volumes, so that the pod has to be replaced.
+    pub(crate) fn is_attach_limit(&self) -> bool {
+        let VolumeError::SetUp { source, .. } = self else { return false };
+        matches!(source.as_ref(), SetUpError::Csi(error) if matches!(**error, CsiError::AttachLimit(_)))
+    }
 }
 
 /// Why a claim leads to no storage that the pod may use.
@@ -46,6 +57,14 @@ pub(crate) enum ClaimError {
     OtherClaim { volume: String, expected: String, found: String },
     #[error("no volume plugin matched for volume {0}: only csi, hostPath, local and nfs are supported")]
     NoPlugin(String),
+    #[error("volume {0} has volumeMode Block, which only csi, hostPath and local volumes support")]
+    NoBlockPlugin(String),
+    #[error("path {0:?} is not a block device")]
+    NotADevice(PathBuf),
+    #[error("volume {0} has volumeMode Block, but is specified in volumeMounts")]
+    MountedDevice(String),
+    #[error("volume {0} has volumeMode Filesystem, but is specified in volumeDevices")]
+    PassedFileSystem(String),
 }
 
 fn message(error: &kube::Error) -> String {
@@ -68,8 +87,6 @@ pub(crate) enum SetUpError {
     HostPath { path: String, source: io::Error },
     #[error("path {0:?} does not exist")]
     MissingPath(PathBuf),
-    #[error("path {0:?} is not a block device")]
-    NotADevice(PathBuf),
     #[error("applyFSGroup failed for vol {volume}: {source}")]
     FsGroup { volume: String, source: io::Error },
     #[error("runtime reported no chain ID for image {0}")]
@@ -88,6 +105,8 @@ pub(crate) enum SetUpError {
     Csi(Box<CsiError>),
     #[error(transparent)]
     Nfs(#[from] NfsError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
     #[error(transparent)]
     Runtime(#[from] CriError),
     #[error(transparent)]

@@ -4,19 +4,19 @@
 //! ConfigMap, Secret, downward API and projected volumes are written atomically and refreshed while the pod
 //! runs. Secrets are stored only on tmpfs.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{
-    DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod,
-    PodSpec, Volume, VolumeProjection,
+    DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Node, PersistentVolume, PersistentVolumeClaim,
+    Pod, PodSpec, Volume, VolumeProjection,
 };
 use client::kube::{Api, Client};
-use client::volume_claims::claim_name;
+use client::volume_claims::{claim_name, is_reachable};
 use client::{Informers, path_segment};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -34,12 +34,13 @@ use crate::volumes::atomic_writer::{self, FileContent, Files};
 use crate::volumes::claim::{self, Backing};
 use crate::volumes::csi::mounter::CsiVolumes;
 use crate::volumes::csi::source::Source;
+use crate::volumes::disk::{self, Local, is_block_device};
 use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
 use crate::volumes::nfs::{self, Export};
 use crate::volumes::pod_certificate::PodCertificates;
 use crate::volumes::token::TokenManager;
-use crate::volumes::{empty_dir, fs_group, sub_path, trust_bundle};
+use crate::volumes::{empty_dir, expand, fs_group, sub_path, trust_bundle};
 
 /// The location of a volume on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,6 +50,28 @@ pub(crate) struct VolumeLocation {
     pub(crate) read_only: bool,
     /// Whether the path is a raw block device.
     pub(crate) is_device: bool,
+    /// A group that the pod's containers join.
+    pub(crate) group: Option<u32>,
+}
+
+/// The storage behind an external volume.
+struct Resolved {
+    /// The name of the PersistentVolume, or of the inline volume.
+    name: String,
+    backing: Backing,
+    bound: Option<Box<Bound>>,
+}
+
+struct Bound {
+    claim: PersistentVolumeClaim,
+    volume: PersistentVolume,
+}
+
+/// An external volume that is set up.
+#[derive(Clone)]
+struct Mounted {
+    location: VolumeLocation,
+    plugin: String,
 }
 
 /// What knows how full a volume is.
@@ -71,7 +94,7 @@ pub(crate) struct VolumeManager {
     csi: Arc<CsiVolumes>,
     /// The locations of claims and CSI volumes, by pod UID and volume name, so that container restarts need no API
     /// requests. Bounded by the number of volumes on the node.
-    resolved: Mutex<HashMap<(String, String), VolumeLocation>>,
+    resolved: Mutex<HashMap<(String, String), Mounted>>,
 }
 
 /// Creates the directories for pods and plugins, inaccessible to other users of the host.
@@ -113,9 +136,9 @@ impl VolumeManager {
     }
 
     /// Sets up a pod's claims, CSI and NFS volumes, which can take minutes. Idempotent.
-    pub(crate) async fn set_up_external(&self, pod: &Pod) -> Result<(), VolumeError> {
-        for volume in volumes(pod).filter(|volume| is_external(volume)) {
-            self.mount(pod, volume).await?;
+    pub(crate) async fn set_up_external(&self, pod: &Pod, node: Option<&Node>) -> Result<(), VolumeError> {
+        for volume in used_external(pod) {
+            self.mount(pod, volume, node).await?;
         }
         Ok(())
     }
@@ -134,17 +157,39 @@ impl VolumeManager {
         Ok(())
     }
 
-    /// Expands the CSI volumes of a running pod, and republishes them if their driver requires it.
-    pub(crate) async fn refresh_csi(&self, pod: &Pod) {
-        if !self.csi.is_used_by(pod.metadata.uid.as_deref().unwrap_or_default()) {
-            return;
-        }
-        for volume in volumes(pod).filter(|volume| is_external(volume)) {
-            if let Ok((_, Backing::Csi(source))) = self.resolve(pod, volume).await
-                && let Err(error) = self.csi.set_up(pod, &source, &self.tokens).await
-            {
-                tracing::warn!(volume = source.name, %error, "failed to refresh CSI volume");
+    /// Expands the CSI and local volumes of a running pod, and republishes those whose driver requires it.
+    pub(crate) async fn refresh_external(&self, pod: &Pod) {
+        let has_csi = self.csi.is_used_by(pod.metadata.uid.as_deref().unwrap_or_default());
+        for volume in used_external(pod) {
+            let known = self.resolved.lock().get(&key(pod, volume)).cloned();
+            let local =
+                known.filter(|known| known.plugin == claim::LOCAL_PLUGIN && !known.location.read_only);
+            if !has_csi && local.is_none() {
+                continue;
             }
+            let Ok(Resolved { name, backing, bound }) = self.resolve(pod, volume).await else { continue };
+            match (backing, bound, local) {
+                (Backing::Csi(source), ..) => {
+                    if let Err(error) = self.csi.set_up(pod, &source, &self.tokens).await {
+                        tracing::warn!(volume = name, %error, "failed to refresh CSI volume");
+                    }
+                }
+                (Backing::Local(local), Some(bound), Some(mounted)) => {
+                    self.expand_local(local, &bound, mounted.location.path).await
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Completes the expansion of a local volume whose PersistentVolume has grown.
+    async fn expand_local(&self, local: Local, Bound { claim, volume }: &Bound, path: PathBuf) {
+        let Some(spec) = &volume.spec else { return };
+        let Some((size, _)) = expand::due(claim, spec, expand::claimed_bytes(claim)) else { return };
+        let error = local.expand(path).await.err();
+        let failure = error.map(|error| expand::Failure { message: error.to_string(), is_infeasible: false });
+        if let Err(error) = expand::report(&self.client, claim, size, failure).await {
+            tracing::warn!(volume = volume.metadata.name, %error, "failed to report volume expansion");
         }
     }
 
@@ -172,12 +217,12 @@ impl VolumeManager {
     /// Returns the host locations of a pod's volumes, by name.
     pub(crate) async fn locations(&self, pod: &Pod) -> Result<BTreeMap<String, VolumeLocation>, VolumeError> {
         let mut locations = BTreeMap::new();
-        for volume in volumes(pod) {
+        for volume in volumes(pod).filter(|volume| !is_external(volume)).chain(used_external(pod)) {
             let known = self.resolved.lock().get(&key(pod, volume)).cloned();
             let location = match (known, &volume.host_path) {
-                (Some(location), _) => location,
+                (Some(mounted), _) => mounted.location,
                 // A previous kubelet set up this volume, so resolve it again.
-                (None, _) if is_external(volume) => self.mount(pod, volume).await?,
+                (None, _) if is_external(volume) => self.mount(pod, volume, None).await?,
                 (None, host_path) => VolumeLocation {
                     path: host_path.as_ref().map_or_else(
                         || self.dir(pod, volume),
@@ -186,6 +231,7 @@ impl VolumeManager {
                     // API-backed volumes are always read-only, or a container could redirect refreshes with symlinks.
                     read_only: volume.image.is_some() || has_content(volume),
                     is_device: false,
+                    group: None,
                 },
             };
             locations.insert(volume.name.clone(), location);
@@ -193,19 +239,35 @@ impl VolumeManager {
         Ok(locations)
     }
 
-    /// Prepares a claim or an inline CSI or NFS volume for the pod.
-    async fn mount(&self, pod: &Pod, volume: &Volume) -> Result<VolumeLocation, VolumeError> {
+    /// Prepares a claim or an inline CSI or NFS volume for the pod. The volume must be accessible from `node`.
+    async fn mount(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        node: Option<&Node>,
+    ) -> Result<VolumeLocation, VolumeError> {
         let unresolved =
             |error| VolumeError::Unresolved { volume: volume.name.clone(), source: Box::new(error) };
-        let (name, backing) = self.resolve(pod, volume).await.map_err(unresolved)?;
+        let Resolved { name, backing, bound } = self.resolve(pod, volume).await.map_err(unresolved)?;
+        // A pod that names its node has bypassed the scheduler's check.
+        if let (Some(bound), Some(node)) = (&bound, node)
+            && !is_reachable(&bound.volume, node)
+        {
+            return Err(VolumeError::NodeAffinity(name));
+        }
+        let plugin = backing.plugin();
         let failed = |error| VolumeError::SetUp { volume: name.clone(), source: Box::new(error) };
         let mut read_only =
             volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
         let (path, is_device) = match backing {
             // As upstream, fsGroup is not applied to a hostPath, which pods with different groups may share.
             Backing::HostPath(source, dir_mode) => (host_path(&source, dir_mode).map_err(failed)?, false),
-            Backing::Local(path) => {
-                if !path.exists() {
+            Backing::Local(local) => {
+                let mut path = local.path.clone();
+                if is_block_device(&path) {
+                    path = self.disk_mount_point(pod, &name);
+                    local.mount(path.clone(), read_only).await.map_err(|error| failed(error.into()))?;
+                } else if !path.exists() {
                     return Err(failed(SetUpError::MissingPath(path)));
                 }
                 if path.is_dir() && !read_only {
@@ -215,9 +277,8 @@ impl VolumeManager {
                 (path, false)
             }
             Backing::Device(path) => {
-                let is_block = fs::metadata(&path).is_ok_and(|found| found.file_type().is_block_device());
-                if !is_block {
-                    return Err(failed(SetUpError::NotADevice(path)));
+                if !is_block_device(&path) {
+                    return Err(unresolved(ClaimError::NotADevice(path)));
                 }
                 (path, true)
             }
@@ -234,9 +295,14 @@ impl VolumeManager {
                 (path.map_err(|error| failed(SetUpError::Csi(Box::new(error))))?, source.is_block())
             }
         };
-        let location = VolumeLocation { path, read_only, is_device };
-        self.resolved.lock().insert(key(pod, volume), location.clone());
+        let group = bound.and_then(|bound| claim::group(&bound.volume));
+        let location = VolumeLocation { path, read_only, is_device, group };
+        self.resolved.lock().insert(key(pod, volume), Mounted { location: location.clone(), plugin });
         Ok(location)
+    }
+
+    fn disk_mount_point(&self, pod: &Pod, name: &str) -> PathBuf {
+        self.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default()).join(disk::PLUGIN_DIR).join(name)
     }
 
     /// Returns the directory and the name of the mount point of the NFS volume that [`Self::resolve`] calls `name`.
@@ -249,10 +315,13 @@ impl VolumeManager {
 
     /// Returns how to measure an external volume that is set up. It does not touch the volume.
     pub(crate) async fn meter(&self, pod: &Pod, volume: &Volume) -> Result<Meter, ClaimError> {
-        let (name, backing) = self.resolve(pod, volume).await?;
+        let Resolved { name, backing, .. } = self.resolve(pod, volume).await?;
         Ok(match backing {
             Backing::HostPath(source, _) => Meter::FileSystem(source.path.into()),
-            Backing::Local(path) => Meter::FileSystem(path),
+            Backing::Local(local) => {
+                let point = self.disk_mount_point(pod, &name);
+                Meter::FileSystem(if point.exists() { point } else { local.path })
+            }
             Backing::Nfs(_) => {
                 let (dir, point) = self.nfs_mount_point(pod, volume, &name);
                 Meter::FileSystem(dir.join(point))
@@ -263,16 +332,14 @@ impl VolumeManager {
     }
 
     /// Returns the name and the backing storage of an inline volume, or of the PersistentVolume bound to a claim.
-    async fn resolve(&self, pod: &Pod, volume: &Volume) -> Result<(String, Backing), ClaimError> {
+    async fn resolve(&self, pod: &Pod, volume: &Volume) -> Result<Resolved, ClaimError> {
+        let inline = |backing| Resolved { name: volume.name.clone(), backing, bound: None };
         if let Some(source) = &volume.nfs {
             let export = Export { source: source.clone(), options: Vec::new() };
-            return Ok((volume.name.clone(), Backing::Nfs(export)));
+            return Ok(inline(Backing::Nfs(export)));
         }
         if let Some(source) = &volume.csi {
-            return Ok((
-                volume.name.clone(),
-                Backing::Csi(Box::new(Source::inline(pod, &volume.name, source))),
-            ));
+            return Ok(inline(Backing::Csi(Box::new(Source::inline(pod, &volume.name, source)))));
         }
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let claim_name = claim_name(pod, volume).unwrap_or_default();
@@ -286,10 +353,12 @@ impl VolumeManager {
         let claim = claims.get(&path_segment(&claim_name)).await;
         let claim = claim.map_err(|error| processing(unfetched("PVC", error)))?;
         let name = claim::bound_to(&claim, pod, volume).map_err(processing)?;
+        claim::check_mode(&claim, pod, &volume.name)?;
         let persistent: Api<PersistentVolume> = Api::all(self.client.clone());
         let found = persistent.get(&path_segment(&name)).await;
         let found = found.map_err(|error| unfetched(&format!("PV {name}"), error))?;
-        Ok((name, claim::backing(pod, &found, &claim)?))
+        let backing = claim::backing(pod, &found, &claim)?;
+        Ok(Resolved { name, backing, bound: Some(Box::new(Bound { claim, volume: found })) })
     }
 
     /// Unmounts and removes a pod's directory.
@@ -304,10 +373,11 @@ impl VolumeManager {
         self.certificates.forget(uid);
         self.resolved.lock().retain(|(of, _), _| of != uid);
         let sub_paths = self.sub_paths_dir(uid);
-        let exports = self.pod_dir(uid).join(nfs::PLUGIN_DIR);
+        let dir = self.pod_dir(uid);
         blocking(move || {
             sub_path::unmount_all(&sub_paths)?;
-            nfs::tear_down(&exports)
+            mounts::remove_mount_points(&dir.join(nfs::PLUGIN_DIR))?;
+            mounts::remove_mount_points(&dir.join(disk::PLUGIN_DIR))
         })
         .await?;
         self.csi.tear_down(uid).await.map_err(io::Error::other)?;
@@ -532,6 +602,23 @@ fn key(pod: &Pod, volume: &Volume) -> (String, String) {
 
 pub(crate) fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
+}
+
+/// Returns the external volumes that a container uses. As upstream, the others are not set up.
+pub(crate) fn used_external(pod: &Pod) -> Vec<&Volume> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let regular = all_containers(spec).map(|container| (&container.volume_mounts, &container.volume_devices));
+    let ephemeral = spec
+        .ephemeral_containers
+        .iter()
+        .flatten()
+        .map(|container| (&container.volume_mounts, &container.volume_devices));
+    let mut used = HashSet::new();
+    for (mounts, devices) in regular.chain(ephemeral) {
+        used.extend(mounts.iter().flatten().map(|mount| &mount.name));
+        used.extend(devices.iter().flatten().map(|device| &device.name));
+    }
+    volumes(pod).filter(|volume| is_external(volume) && used.contains(&volume.name)).collect()
 }
 
 /// Returns whether a volume's storage is described by a claim, or provided by a CSI driver or an NFS server.

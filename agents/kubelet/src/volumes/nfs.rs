@@ -88,20 +88,6 @@ impl Export {
     }
 }
 
-/// Unmounts a pod's exports. The mount points are removed without recursion, so the server's files are safe even if
-/// the helper of a killed kubelet mounts one meanwhile.
-pub(super) fn tear_down(plugin_dir: &Path) -> io::Result<()> {
-    let points = match fs::read_dir(plugin_dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        points => points?,
-    };
-    mounts::unmount_below(plugin_dir)?;
-    for point in points {
-        fs::remove_dir(point?.path())?;
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

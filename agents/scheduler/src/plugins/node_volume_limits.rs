@@ -21,6 +21,11 @@ pub fn failure(pod: &Pod, node: &NodeView, attachments: &dyn Attachments) -> Opt
     };
     let name = node.node.metadata.name.as_deref()?;
     let mut wanted = volumes_of(pod);
+    if let Some(CsiVolume { driver, .. }) =
+        wanted.iter().find(|volume| attachments.is_missing(name, &volume.driver))
+    {
+        return Some(FilterFailure::resolvable(format!("{driver} CSI driver is not installed on the node")));
+    }
     wanted.retain(|volume| attachments.limit(name, &volume.driver).is_some());
     if wanted.is_empty() {
         return None;

@@ -22,6 +22,7 @@ pub fn scores(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<i64> {
     let parts = [
         (1, raw(&|node| least_allocated(requested, node))),
         (1, raw(&|node| balanced(requested, node))),
+        (1, raw(&|node| view.volumes.free_capacity(node))),
         (TAINTS_WEIGHT, reversed(raw(&|node| intolerable_preferences(pod, node)))),
         (NODE_AFFINITY_WEIGHT, scaled(raw(&|node| preferred_nodes(pod, node)))),
         (POD_AFFINITY_WEIGHT, scaled(raw(&|node| inter_pod_affinity::sum_for_node(node, &near)))),

@@ -2,6 +2,7 @@
 //! `WaitForFirstConsumer` claim needs a node where a volume is available or can be provisioned. The upstream
 //! counterparts are the `VolumeBinding` and `VolumeRestrictions` plugins.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -73,8 +74,8 @@ impl VolumeView {
         claims.filter(|claim| !is_bound(claim)).cloned().collect()
     }
 
-    /// Returns why `claim` cannot be satisfied on `node`. `taken` holds the volumes already matched to the
-    /// pod's other claims.
+    /// Returns why `claim` cannot be satisfied on `node`. `taken` holds the volumes already matched to
+    /// other claims.
     fn failure_for(
         &self,
         claim: &PersistentVolumeClaim,
@@ -119,7 +120,19 @@ impl VolumeView {
 
     /// Returns whether the claim's driver can provision it on `node`, as far as it has published (KEP-1472).
     fn has_capacity(&self, claim: &PersistentVolumeClaim, node: &NodeView) -> bool {
-        let is_sufficient = |published: &Arc<CSIStorageCapacity>| {
+        // Once provisioning has begun, the published capacity may already exclude this claim.
+        annotation(claim, SELECTED_NODE).is_some()
+            || !self.capacities.contains_key(class_of(claim))
+            || self.capacity_for(claim, node).is_some()
+    }
+
+    /// Returns a published capacity that is accessible from `node` and large enough for the claim.
+    fn capacity_for(
+        &self,
+        claim: &PersistentVolumeClaim,
+        node: &NodeView,
+    ) -> Option<&Arc<CSIStorageCapacity>> {
+        self.capacities.get(class_of(claim))?.iter().find(|published| {
             let size = published
                 .maximum_volume_size
                 .as_ref()
@@ -129,10 +142,21 @@ impl VolumeView {
                 published.node_topology.clone().and_then(|selector| Selector::try_from(selector).ok());
             size >= Some(requested(claim))
                 && topology.is_some_and(|selector| selector.matches(node.node.labels()))
-        };
-        // Once provisioning has begun, the published capacity may already exclude this claim.
-        annotation(claim, SELECTED_NODE).is_some()
-            || self.capacities.get(class_of(claim)).is_none_or(|all| all.iter().any(is_sufficient))
+        })
+    }
+
+    /// Returns the percentage of the published capacity of `node` that the pod's new volumes leave free, averaged over
+    /// their classes (KEP-4049).
+    pub fn free_capacity(&self, node: &NodeView) -> i64 {
+        let mut free: BTreeMap<&str, f64> = BTreeMap::new();
+        for claim in self.claims.values().filter(|claim| !is_bound(claim)) {
+            let published = self.capacity_for(claim, node).and_then(|found| found.capacity.as_ref());
+            if let Some(bytes) = published.and_then(quantity::units) {
+                *free.entry(class_of(claim)).or_insert(100.0) -=
+                    100.0 * requested(claim) as f64 / bytes as f64;
+            }
+        }
+        (free.values().map(|percent| percent.max(0.0)).sum::<f64>() / free.len().max(1) as f64) as i64
     }
 }
 
@@ -168,6 +192,10 @@ pub fn conflicting_claims(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) ->
 /// Returns why the pod's volumes rule out `node`, if they do. `held` is the result of [`conflicting_claims`].
 pub fn failure(pod: &Pod, node: &NodeView, view: &ClusterView, held: &[String]) -> Option<FilterFailure> {
     let mut taken = Vec::new();
+    // Pods that each got only some of their volumes would wait for each other for ever.
+    for other in node.node.metadata.name.iter().filter_map(|name| view.volumes.promised.get(name)).flatten() {
+        view.volumes.failure_for(other, node, &mut taken);
+    }
     for (name, claim) in view.volumes.claims_of(pod) {
         let claim = claim?;
         if held.contains(&name) {

@@ -1,4 +1,4 @@
-//! StorageObjectInUseProtection: adds the finalizer that prevents deletion of a PV or PVC while it is in use.
+//! StorageObjectInUseProtection: adds the finalizer that prevents deletion of a storage object in use.
 //! The upstream counterpart is `plugin/pkg/admission/storage/storageobjectinuseprotection`.
 
 use apimachinery::ApiError;
@@ -9,9 +9,10 @@ use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
 
-const FINALIZERS: [(&str, &str); 2] = [
-    ("persistentvolumeclaims", "kubernetes.io/pvc-protection"),
-    ("persistentvolumes", "kubernetes.io/pv-protection"),
+const FINALIZERS: [(&str, &str, &str); 3] = [
+    ("", "persistentvolumeclaims", "kubernetes.io/pvc-protection"),
+    ("", "persistentvolumes", "kubernetes.io/pv-protection"),
+    ("storage.k8s.io", "volumeattributesclasses", "kubernetes.io/vac-protection"),
 ];
 
 pub(super) struct StorageObjectInUseProtection;
@@ -24,11 +25,13 @@ impl Plugin for StorageObjectInUseProtection {
 
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Create
-            && FINALIZERS.iter().any(|(resource, _)| request.is("", resource))
+            && FINALIZERS.iter().any(|(group, resource, _)| request.is(group, resource))
     }
 
     async fn mutate(&self, request: &mut AdmissionRequest, _view: &dyn View) -> Result<(), ApiError> {
-        let Some((_, finalizer)) = FINALIZERS.iter().find(|(resource, _)| request.is("", resource)) else {
+        let Some((.., finalizer)) =
+            FINALIZERS.iter().find(|(group, resource, _)| request.is(group, resource))
+        else {
             return Ok(());
         };
         let Some(volume) = request.object.as_mut() else { return Ok(()) };

@@ -27,6 +27,7 @@ impl Strategy for CSIDriverStrategy {
             set_if_absent(fields, "attachRequired", true);
             set_if_absent(fields, "fsGroupPolicy", "ReadWriteOnceWithFSType");
             set_if_absent(fields, "podInfoOnMount", false);
+            set_if_absent(fields, "preventPodSchedulingIfMissing", false);
             set_if_absent(fields, "requiresRepublish", false);
             set_if_absent(fields, "seLinuxMount", false);
             set_if_absent(fields, "storageCapacity", false);

@@ -13,9 +13,8 @@ use crate::storage::names::{validate_parameters, validate_provisioner};
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<VolumeAttributesClass>(|kind| {
-    kind.not_enforced("volumes are not modified").strategy(VolumeAttributesClassStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<VolumeAttributesClass>(|kind| kind.strategy(VolumeAttributesClassStrategy));
 
 struct VolumeAttributesClassStrategy;
 

@@ -1,10 +1,11 @@
 //! Why a CSI volume could not be set up or torn down. The messages appear in events, and keep upstream's wording.
 
+use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 
 use client::kube;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::plugins::rpc::describe;
 use crate::volumes::token::TokenError;
@@ -20,6 +21,10 @@ pub(crate) enum CsiError {
     NameConflict(String),
     #[error("timed out waiting for VolumeAttachment {0}; check the driver's external-attacher")]
     NotAttached(String),
+    #[error("Node has reached its volume attachment limit for driver {0}")]
+    AttachLimit(String),
+    #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
+    UsedByOtherPod,
     #[error("{}", describe(.0))]
     Driver(#[from] Status),
     #[error("{method}: {}", describe(.status))]
@@ -37,6 +42,21 @@ pub(crate) enum CsiError {
 }
 
 impl CsiError {
+    /// Returns whether the driver may have carried out the call, or may still do so.
+    pub(super) fn is_uncertain(&self) -> bool {
+        let (CsiError::Call { status, .. } | CsiError::Driver(status)) = self else { return false };
+        // A status with a source comes from the connection, not from the driver.
+        status.source().is_some()
+            || matches!(
+                status.code(),
+                Code::Cancelled
+                    | Code::DeadlineExceeded
+                    | Code::Unavailable
+                    | Code::ResourceExhausted
+                    | Code::Aborted
+            )
+    }
+
     /// Returns the conversion for a failed API request. `action` completes "failed to".
     pub(super) fn api(action: impl Into<String>) -> impl FnOnce(kube::Error) -> CsiError {
         |error| CsiError::Api { action: action.into(), error: Box::new(error) }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret, SecretReference};
+use client::k8s_openapi::api::core::v1::{Node, Pod, Secret, SecretReference};
 use client::k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Patch, PatchParams};
@@ -15,12 +15,14 @@ use client::kube::{Api, Client, ResourceExt};
 use client::volume_claims::{attachment_name, unique_volume_name, volumes_in_use};
 use client::{EventQueue, Informer, ObjectKey, path_segment};
 use component_base::{Backoff, Task};
+use futures::future::join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 use tonic::Code;
 
 use super::api::volume_usage::Unit;
@@ -30,24 +32,27 @@ use super::api::{
     NodeUnstageVolumeRequest, Strings,
 };
 use super::error::CsiError;
+use super::node_info;
 use super::registration::{Driver, DriverHandler, Drivers};
 use super::source::Source;
-use super::{expand, node_info};
 use crate::checkpoint;
 use crate::mounts::is_mounted;
-use crate::plugins::rpc::{OPERATION_TIMEOUT, call};
+use crate::plugins::rpc::{OPERATION_TIMEOUT, call, describe};
 use crate::plugins::watcher::{Handler, PluginWatcher};
 use crate::pod::identity::PodIdentity;
 use crate::pod::spec::service_account;
-use crate::volumes::fs_group;
 use crate::volumes::token::TokenManager;
 use crate::volumes::usage::{Amounts, Usage};
+use crate::volumes::{expand, fs_group};
 
 const POD_VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
+const NODE_VOLUMES_DIR: &str = "plugins/kubernetes.io/csi";
 const RECORD_FILE: &str = "vol_data.json";
 const TARGET: &str = "mount";
 /// The intervals at which a VolumeAttachment is polled.
 const ATTACHMENT_POLL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+/// The interval at which unstaging is retried and attach limits may be updated. No driver can ask for a shorter one.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// The contents of [`RECORD_FILE`].
@@ -66,10 +71,14 @@ impl Record {
         unique_volume_name(&self.driver_name, &self.volume_handle)
     }
 
-    /// Returns the staging directory, relative to the root directory.
-    fn staging_dir(&self) -> PathBuf {
+    /// Returns the volume's directory outside of any pod, relative to the root directory.
+    fn node_dir(&self) -> PathBuf {
         let hash = Sha256::digest(&self.volume_handle);
-        format!("plugins/kubernetes.io/csi/{}/{hash:x}/globalmount", self.driver_name).into()
+        format!("{NODE_VOLUMES_DIR}/{}/{hash:x}", self.driver_name).into()
+    }
+
+    fn staging_dir(&self) -> PathBuf {
+        self.node_dir().join("globalmount")
     }
 
     fn is_staged_by(&self, driver: &Driver) -> bool {
@@ -101,6 +110,8 @@ enum Phase {
     /// A call has failed or was interrupted, or was made by an earlier process.
     Uncertain,
     Published,
+    /// The pod has gone, and the volume is to be unstaged once no other pod uses it.
+    Unpublished,
 }
 
 /// What this process knows about a volume. Its lock serializes the calls for that volume.
@@ -118,7 +129,7 @@ pub(crate) struct CsiVolumes {
     client: Client,
     events: EventQueue,
     drivers: Arc<Drivers>,
-    /// By the volume's directory in its pod, relative to the root directory.
+    /// By the directory that has the record, relative to the root directory.
     mounts: Mutex<BTreeMap<PathBuf, Mount>>,
     /// By unique volume name.
     volumes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<VolumeState>>>>,
@@ -148,9 +159,12 @@ impl CsiVolumes {
             fs::read_dir(root.join(dir)).into_iter().flatten().flatten().map(|entry| entry.file_name())
         };
         let pods = names("pods".as_ref()).map(|uid| pod_dir(&uid.to_string_lossy()));
-        let mounts = pods.flat_map(|pod| names(&pod).map(move |name| pod.join(name))).filter_map(|dir| {
+        let drivers = names(NODE_VOLUMES_DIR.as_ref()).map(|driver| Path::new(NODE_VOLUMES_DIR).join(driver));
+        let dirs = pods.chain(drivers).flat_map(|parent| names(&parent).map(move |name| parent.join(name)));
+        let mounts = dirs.filter_map(|dir| {
             let record = serde_json::from_slice(&fs::read(root.join(&dir).join(RECORD_FILE)).ok()?).ok()?;
-            Some((dir, Mount { record, phase: Phase::Uncertain }))
+            let phase = if dir.starts_with(NODE_VOLUMES_DIR) { Phase::Unpublished } else { Phase::Uncertain };
+            Some((dir, Mount { record, phase }))
         });
         let mounts = Mutex::new(mounts.collect());
         CsiVolumes {
@@ -198,6 +212,33 @@ impl CsiVolumes {
         }
     }
 
+    /// Updates the attach limits of the drivers that ask for it, and retries unstaging.
+    pub(crate) async fn maintain(self: Arc<Self>, declarations: Informer<CSIDriver>, task: Task) {
+        let mut updated_at: BTreeMap<String, Instant> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            let drivers = self.drivers.all();
+            updated_at.retain(|name, _| drivers.contains_key(name));
+            for (name, driver) in drivers {
+                let Some(declared) = declarations.get(&ObjectKey::new("", &name)) else { continue };
+                let Some(period) = declared.spec.node_allocatable_update_period_seconds else { continue };
+                if updated_at.get(&name).is_none_or(|at| at.elapsed().as_secs() >= period.unsigned_abs()) {
+                    self.drivers.update_limit(&driver).await;
+                    updated_at.insert(name, Instant::now());
+                }
+            }
+            let left: Vec<Mount> = self
+                .mounts
+                .lock()
+                .values()
+                .filter(|mount| mount.phase == Phase::Unpublished)
+                .cloned()
+                .collect();
+            let outcomes = join_all(left.iter().map(|mount| self.unstage_if_unused(&mount.record))).await;
+            task.report(outcomes.into_iter().collect::<Result<(), CsiError>>());
+        }
+    }
+
     /// Returns whether the pod with this UID has a CSI volume that is at least partly set up.
     pub(crate) fn is_used_by(&self, uid: &str) -> bool {
         !self.mounts_of(uid).is_empty()
@@ -223,11 +264,7 @@ impl CsiVolumes {
             has_ownership: false,
         };
         let volume = record.volume();
-        let new = Mount { record, phase: Phase::AwaitingAttachment };
-        let Mount { record, phase } = self.mounts.lock().entry(dir.clone()).or_insert(new).clone();
-        if record.volume() != volume {
-            return Err(CsiError::NameConflict(source.name.clone()));
-        }
+        let Mount { record, phase } = self.reserve(&dir, source, record)?;
         let mut operation = Operation { pod, source, driver, declared, dir, record };
         let is_due = phase != Phase::Published || operation.declared.requires_republish == Some(true);
         let context = if is_due { Some(self.wait_for_attachment(&operation).await?) } else { None };
@@ -238,7 +275,13 @@ impl CsiVolumes {
                 self.advance(&operation, Phase::Uncertain)?;
             }
             if operation.record.is_staged_by(&operation.driver) && !state.is_staged {
-                self.stage(&operation, context.clone()).await?;
+                if let Err(error) = self.stage(&operation, context.clone()).await {
+                    if phase == Phase::AwaitingAttachment && !error.is_uncertain() {
+                        // There is nothing to undo, and the driver might refuse that for ever too.
+                        self.forget(&operation.dir)?;
+                    }
+                    return Err(error);
+                }
                 state.is_staged = true;
             }
             self.publish(&operation, context, tokens).await?;
@@ -262,41 +305,91 @@ impl CsiVolumes {
         Ok(target)
     }
 
-    /// Unpublishes a pod's volumes, and unstages those that no other pod uses. The caller must not remove the pod's
-    /// directory unless this succeeds.
-    pub(crate) async fn tear_down(&self, uid: &str) -> Result<(), CsiError> {
-        let root = &self.root_dir;
-        for (dir, Mount { record, phase }) in self.mounts_of(uid) {
-            let volume = record.volume();
-            let mut state = self.lock(volume.clone()).await;
-            if phase != Phase::AwaitingAttachment {
-                let driver = self.drivers.get(&record.driver_name)?;
-                let target = dir.join(TARGET);
-                let request = NodeUnpublishVolumeRequest {
-                    volume_id: record.volume_handle.clone(),
-                    target_path: driver.path(&target),
-                };
-                self.undo(&driver, "/csi.v1.Node/NodeUnpublishVolume", request, &target).await?;
-                let is_shared = self.mounts.lock().iter().any(|(other, mount)| {
-                    *other != dir
-                        && mount.phase != Phase::AwaitingAttachment
-                        && mount.record.volume() == volume
-                });
-                if record.is_staged_by(&driver) && !is_shared {
-                    *state = VolumeState::default();
-                    let staging = record.staging_dir();
-                    let request = NodeUnstageVolumeRequest {
-                        volume_id: record.volume_handle.clone(),
-                        staging_target_path: driver.path(&staging),
-                    };
-                    self.undo(&driver, "/csi.v1.Node/NodeUnstageVolume", request, &staging).await?;
-                    // Whatever the driver has left there may be the volume's data.
-                    staging.ancestors().take(2).for_each(|dir| _ = fs::remove_dir(root.join(dir)));
-                }
-                let file = root.join(&dir).join(RECORD_FILE);
-                fs::remove_file(&file).map_err(CsiError::io(&file))?;
+    /// Returns the pod's use of the volume, which begins here if the volume is free for it.
+    fn reserve(&self, dir: &Path, source: &Source, record: Record) -> Result<Mount, CsiError> {
+        let mut mounts = self.mounts.lock();
+        let volume = record.volume();
+        if let Some(mount) = mounts.get(dir) {
+            if mount.record.volume() != volume {
+                return Err(CsiError::NameConflict(source.name.clone()));
             }
-            self.mounts.lock().remove(&dir);
+            return Ok(mount.clone());
+        }
+        // A pod that names its node has bypassed the scheduler's check.
+        if source.access_modes().iter().any(|mode| mode == "ReadWriteOncePod")
+            && mounts
+                .values()
+                .any(|other| other.phase != Phase::Unpublished && other.record.volume() == volume)
+        {
+            return Err(CsiError::UsedByOtherPod);
+        }
+        let mount = Mount { record, phase: Phase::AwaitingAttachment };
+        mounts.insert(dir.to_owned(), mount.clone());
+        Ok(mount)
+    }
+
+    /// Removes the record in `dir`, for which nothing is left to undo.
+    fn forget(&self, dir: &Path) -> Result<(), CsiError> {
+        let file = self.root_dir.join(dir).join(RECORD_FILE);
+        match fs::remove_file(&file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(CsiError::io(file)(error)),
+            _ => {}
+        }
+        self.mounts.lock().remove(dir);
+        Ok(())
+    }
+
+    async fn unpublish(&self, dir: &Path, record: &Record) -> Result<(), CsiError> {
+        let _state = self.lock(record.volume()).await;
+        let driver = self.drivers.get(&record.driver_name)?;
+        let target = dir.join(TARGET);
+        let request = NodeUnpublishVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            target_path: driver.path(&target),
+        };
+        self.undo(&driver, "/csi.v1.Node/NodeUnpublishVolume", request, &target).await?;
+        if record.is_staged_by(&driver) {
+            let node_dir = record.node_dir();
+            record.save(&self.root_dir.join(&node_dir)).map_err(CsiError::io(&node_dir))?;
+            self.mounts.lock().insert(node_dir, Mount { record: record.clone(), phase: Phase::Unpublished });
+        }
+        Ok(())
+    }
+
+    async fn unstage_if_unused(&self, record: &Record) -> Result<(), CsiError> {
+        let volume = record.volume();
+        let mut state = self.lock(volume.clone()).await;
+        let is_used = self.mounts.lock().values().any(|mount| {
+            matches!(mount.phase, Phase::Uncertain | Phase::Published) && mount.record.volume() == volume
+        });
+        if is_used || !self.mounts.lock().contains_key(&record.node_dir()) {
+            return Ok(());
+        }
+        *state = VolumeState::default();
+        let driver = self.drivers.get(&record.driver_name)?;
+        let staging = record.staging_dir();
+        let request = NodeUnstageVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            staging_target_path: driver.path(&staging),
+        };
+        self.undo(&driver, "/csi.v1.Node/NodeUnstageVolume", request, &staging).await?;
+        self.forget(&record.node_dir())?;
+        // Whatever the driver has left there may be the volume's data.
+        staging.ancestors().take(2).for_each(|dir| _ = fs::remove_dir(self.root_dir.join(dir)));
+        Ok(())
+    }
+
+    /// Unpublishes a pod's volumes, and tries to unstage those that no other pod uses. The caller must not remove the
+    /// pod's directory unless this succeeds.
+    pub(crate) async fn tear_down(&self, uid: &str) -> Result<(), CsiError> {
+        for (dir, Mount { record, phase }) in self.mounts_of(uid) {
+            if phase != Phase::AwaitingAttachment {
+                self.unpublish(&dir, &record).await?;
+            }
+            self.forget(&dir)?;
+            if let Err(error) = self.unstage_if_unused(&record).await {
+                tracing::warn!(volume = record.volume(), %error, "failed to unstage volume; retrying");
+            }
         }
         let used: BTreeSet<String> = self.mounts.lock().values().map(|mount| mount.record.volume()).collect();
         self.volumes.lock().retain(|volume, state| used.contains(volume) || Arc::strong_count(state) > 1);
@@ -378,14 +471,23 @@ impl CsiVolumes {
         self.report_in_use().await?;
         let name = attachment_name(&operation.source.csi, &self.node_name);
         let attachments = Api::<VolumeAttachment>::all(self.client.clone());
-        let deadline = tokio::time::Instant::now() + OPERATION_TIMEOUT;
+        let deadline = Instant::now() + OPERATION_TIMEOUT;
         let mut backoff = ATTACHMENT_POLL;
-        while tokio::time::Instant::now() < deadline {
+        while Instant::now() < deadline {
             // The node authorizer responds with 403 until the object exists.
             let found =
                 attachments.get(&name).await.ok().filter(|found| found.metadata.deletion_timestamp.is_none());
-            if let Some(status) = found.and_then(|found| found.status).filter(|status| status.attached) {
+            let status = found.and_then(|found| found.status).unwrap_or_default();
+            if status.attached {
                 return Ok(status.attachment_metadata.unwrap_or_default());
+            }
+            // Only with an updated limit would the scheduler place the pod's replacement elsewhere.
+            if operation.declared.node_allocatable_update_period_seconds.is_some()
+                && status.attach_error.and_then(|error| error.error_code)
+                    == Some(Code::ResourceExhausted.into())
+            {
+                self.drivers.update_limit(&operation.driver).await;
+                return Err(CsiError::AttachLimit(operation.driver.name.clone()));
             }
             backoff.wait().await;
         }
@@ -468,7 +570,7 @@ impl CsiVolumes {
             return Ok(());
         };
         let known = *state.bytes.get_or_insert(expand::claimed_bytes(claim));
-        let Some((size, bytes)) = expand::due(source, known) else { return Ok(()) };
+        let Some((size, bytes)) = expand::due(claim, &source.spec, known) else { return Ok(()) };
         let request = NodeExpandVolumeRequest {
             volume_id: record.volume_handle.clone(),
             volume_path: driver.path(&dir.join(TARGET)),
@@ -477,14 +579,17 @@ impl CsiVolumes {
             volume_capability: Some(source.capability(pod, driver)),
             secrets: self.secrets(source.csi.node_expand_secret_ref.as_ref()).await?,
         };
-        let outcome = call(&driver.socket, "/csi.v1.Node/NodeExpandVolume", OPERATION_TIMEOUT, request).await;
+        let outcome =
+            call::<_, ()>(&driver.socket, "/csi.v1.Node/NodeExpandVolume", OPERATION_TIMEOUT, request).await;
         if expand::claimed_bytes(claim) < bytes {
-            let patch = Patch::Merge(expand::status_patch(claim, size, &outcome, Timestamp::now()));
-            let claims = Api::<PersistentVolumeClaim>::namespaced(
-                self.client.clone(),
-                &claim.namespace().unwrap_or_default(),
-            );
-            let patched = claims.patch_status(&claim.name_any(), &PatchParams::default(), &patch).await;
+            let failure = outcome.as_ref().err().map(|status| expand::Failure {
+                message: describe(status),
+                is_infeasible: matches!(
+                    status.code(),
+                    Code::InvalidArgument | Code::OutOfRange | Code::NotFound
+                ),
+            });
+            let patched = expand::report(&self.client, claim, size, failure).await;
             patched.map_err(CsiError::api("update the claim's status"))?;
         }
         outcome?;

@@ -35,9 +35,10 @@ pub(super) async fn publish(
     let api: Api<CSINode> = Api::all(client.clone());
     if let Some(existing) = api.get_opt(&name).await? {
         if existing.owner_references().iter().any(|owner| Some(&owner.uid) == node.metadata.uid.as_ref()) {
-            // An entry is immutable, so a changed one is removed first.
-            let unchanged =
-                existing.spec.drivers.iter().filter(|old| wanted.contains(old)).cloned().collect();
+            // Only the limit of an entry is mutable, so one that has changed otherwise is removed first.
+            let fixed = |entry: &CSINodeDriver| CSINodeDriver { allocatable: None, ..entry.clone() };
+            let mut unchanged = existing.spec.drivers.clone();
+            unchanged.retain(|old| wanted.iter().any(|new| fixed(new) == fixed(old)));
             let mut current = existing.spec.drivers;
             for next in [unchanged, wanted] {
                 if next != current {

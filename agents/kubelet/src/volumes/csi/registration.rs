@@ -55,6 +55,22 @@ impl Drivers {
         found.ok_or_else(|| CsiError::UnknownDriver(name.to_owned()))
     }
 
+    /// Asks a driver again how many volumes the node can have (KEP-4876). If that fails, the old limit stays.
+    pub(super) async fn update_limit(&self, driver: &Driver) {
+        match call(&driver.socket, "/csi.v1.Node/NodeGetInfo", QUERY_TIMEOUT, ()).await {
+            Ok(NodeGetInfoResponse { max_volumes_per_node, .. }) => {
+                for registered in self.0.lock().values_mut().filter(|other| other.name == driver.name) {
+                    Arc::make_mut(registered).max_volumes_per_node = max_volumes_per_node;
+                }
+            }
+            Err(status) => tracing::warn!(
+                driver = driver.name,
+                error = describe(&status),
+                "failed to update attach limit"
+            ),
+        }
+    }
+
     /// Returns the drivers by name. While one is upgraded, it may have two sockets.
     pub(super) fn all(&self) -> BTreeMap<String, Arc<Driver>> {
         self.0.lock().values().map(|driver| (driver.name.clone(), driver.clone())).collect()

@@ -64,6 +64,10 @@ impl Source {
         Source { name: name.to_owned(), csi, spec: PersistentVolumeSpec::default(), claim: None, read_only }
     }
 
+    pub(crate) fn driver(&self) -> &str {
+        &self.csi.driver
+    }
+
     pub(crate) fn is_block(&self) -> bool {
         self.spec.volume_mode.as_deref() == Some("Block")
     }

@@ -1,23 +1,28 @@
 //! The node's part of a volume expansion, as seen in the claim's status (KEP-1790). The driver's external-resizer
-//! grows the PersistentVolume; the kubelet then grows the file system and completes the claim. These are pure
-//! functions.
+//! grows the PersistentVolume; the kubelet then grows the file system and completes the claim.
 
-use client::k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimStatus};
+use client::k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeSpec,
+};
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::kube::ResourceExt;
+use client::kube::api::{Patch, PatchParams};
+use client::kube::{self, Api, Client, ResourceExt};
 use client::quantity;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use tonic::{Code, Status};
-
-use super::source::Source;
-use crate::plugins::rpc::describe;
 
 /// Claim annotation: the resizer has completed the expansion without the nodes.
 const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expand-not-required";
 const RESIZE_CONDITIONS: [&str; 4] =
     ["Resizing", "FileSystemResizePending", "ControllerResizeError", "NodeResizeError"];
+
+/// A failed attempt to expand a volume.
+pub(super) struct Failure {
+    pub(super) message: String,
+    /// Whether another attempt at the same size would fail too.
+    pub(super) is_infeasible: bool,
+}
 
 fn status_of(claim: &PersistentVolumeClaim) -> PersistentVolumeClaimStatus {
     claim.status.clone().unwrap_or_default()
@@ -29,25 +34,41 @@ pub(super) fn claimed_bytes(claim: &PersistentVolumeClaim) -> i64 {
 }
 
 /// Returns the size to which this node must expand a volume that it knows to have `bytes`, if any.
-pub(super) fn due(source: &Source, bytes: i64) -> Option<(&Quantity, i64)> {
-    let (claim, size) = (source.claim.as_ref()?, source.spec.capacity.as_ref()?.get("storage")?);
+pub(super) fn due<'a>(
+    claim: &PersistentVolumeClaim,
+    volume: &'a PersistentVolumeSpec,
+    bytes: i64,
+) -> Option<(&'a Quantity, i64)> {
+    let size = volume.capacity.as_ref()?.get("storage")?;
     let wanted = quantity::units(size)?;
     let is_due = if claimed_bytes(claim) < wanted {
         let state = status_of(claim).allocated_resource_statuses.and_then(|mut all| all.remove("storage"));
         matches!(state.as_deref(), None | Some("NodeResizePending" | "NodeResizeInProgress"))
     } else {
         // Another node has completed the claim of a shared volume.
-        let is_shared = source.access_modes().iter().any(|mode| mode == "ReadWriteMany");
+        let is_shared = volume.access_modes.iter().flatten().any(|mode| mode == "ReadWriteMany");
         bytes < wanted && is_shared && !claim.annotations().contains_key(NOT_REQUIRED)
     };
     is_due.then_some((size, wanted))
 }
 
-/// Returns the merge patch for the claim's status after an attempt to expand its volume to `size`.
-pub(super) fn status_patch(
+/// Records an attempt to expand a claim's volume to `size` in the claim's status.
+pub(super) async fn report(
+    client: &Client,
     claim: &PersistentVolumeClaim,
     size: &Quantity,
-    outcome: &Result<(), Status>,
+    failure: Option<Failure>,
+) -> Result<(), kube::Error> {
+    let patch = Patch::Merge(status_patch(claim, size, failure, Timestamp::now()));
+    let claims =
+        Api::<PersistentVolumeClaim>::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
+    claims.patch_status(&claim.name_any(), &PatchParams::default(), &patch).await.map(drop)
+}
+
+fn status_patch(
+    claim: &PersistentVolumeClaim,
+    size: &Quantity,
+    failure: Option<Failure>,
     now: Timestamp,
 ) -> Value {
     let before = status_of(claim).conditions.unwrap_or_default();
@@ -58,18 +79,17 @@ pub(super) fn status_patch(
             .map(|kept| json!(kept))
             .collect()
     };
-    let status = match outcome {
-        Ok(()) => json!({
+    let status = match failure {
+        None => json!({
             "capacity": {"storage": size},
             "conditions": except(&RESIZE_CONDITIONS),
             "allocatedResourceStatuses": null,
         }),
-        Err(error) => {
+        Some(Failure { message, is_infeasible }) => {
             let mut conditions = except(&["NodeResizeError"]);
-            let message = format!("failed to expand pvc with {}", describe(error));
+            let message = format!("failed to expand pvc with {message}");
             conditions.push(json!({"type": "NodeResizeError", "status": "True", "lastTransitionTime": Time(now), "message": message}));
-            let is_final = matches!(error.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound);
-            let state = if is_final { "NodeResizeInfeasible" } else { "NodeResizeInProgress" };
+            let state = if is_infeasible { "NodeResizeInfeasible" } else { "NodeResizeInProgress" };
             json!({"conditions": conditions, "allocatedResourceStatuses": {"storage": state}})
         }
     };
@@ -78,8 +98,6 @@ pub(super) fn status_patch(
 
 #[cfg(test)]
 mod tests {
-    use client::k8s_openapi::api::core::v1::Pod;
-
     use super::*;
 
     #[test]
@@ -95,15 +113,9 @@ mod tests {
             let states = state.map(|state| json!({"storage": state}));
             let claim =
                 json!({"status": {"capacity": {"storage": claimed}, "allocatedResourceStatuses": states}});
-            let csi = json!({"driver": "d", "volumeHandle": "h"});
-            let volume = json!({"spec": {"capacity": {"storage": "2"}, "accessModes": [mode], "csi": csi}});
-            let source = Source::persistent(
-                &Pod::default(),
-                &serde_json::from_value(claim)?,
-                &serde_json::from_value(volume)?,
-            );
+            let volume = json!({"capacity": {"storage": "2"}, "accessModes": [mode]});
             assert_eq!(
-                due(&source.expect("a CSI volume"), 1).is_some(),
+                due(&serde_json::from_value(claim)?, &serde_json::from_value(volume)?, 1).is_some(),
                 expected,
                 "{mode} {claimed} {state:?}"
             );
