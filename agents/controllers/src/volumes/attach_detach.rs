@@ -626,6 +626,17 @@ mod tests {
     }
 
     #[test]
+    fn a_deleted_volume_is_detached_once_its_node_has_unmounted_it() {
+        for (handle, deletions) in [("vol-1", 0), ("vol-2", 1)] {
+            let in_use = unique_volume_name("csi.example.com", handle);
+            let node = json!({"metadata": {"name": "n1"}, "status": {"volumesInUse": [in_use]}});
+            let node = Arc::new(serde_json::from_value(node).expect("a Node"));
+            let plan = plan_orphans("v", &[attachment("n1", true)], &[node], Timestamp::UNIX_EPOCH);
+            assert_eq!(plan.actions.len(), deletions, "{handle}");
+        }
+    }
+
+    #[test]
     fn attachment_name_matches_upstream() {
         let name = "csi-7f0cbc9a847afb6d66cd7c8a07cd6430de4c5dec35de8924cff09a5c92d56128";
         assert_eq!(attachment("n1", true).metadata.name.as_deref(), Some(name));

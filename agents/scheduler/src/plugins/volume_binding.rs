@@ -212,8 +212,6 @@ pub fn failure(pod: &Pod, node: &NodeView, view: &ClusterView, held: &[String]) 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use client::k8s_openapi::api::core::v1::Node;
     use serde_json::{Value, json};
 
@@ -325,6 +323,20 @@ mod tests {
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"},
             "spec": {"containers": [], "volumes": volumes}});
         let pod: Pod = serde_json::from_value(pod).expect("a Pod");
+        assert_eq!(schedule(&pod, &view, &mut Rotation::default()).as_deref(), Ok("b"));
+
+        // Another pod has been promised one of them.
+        let other = view.volumes.claims.values().take(1).cloned().collect();
+        view.volumes.promised.insert("b".to_owned(), other);
+        assert!(schedule(&pod, &view, &mut Rotation::default()).is_err());
+
+        // With a provisioner, the node with the most space left wins.
+        Arc::make_mut(view.volumes.classes.get_mut("hand").expect("the class")).provisioner = "x".to_owned();
+        let published = [("a", "4Gi"), ("b", "40Gi")].map(|(host, size)| {
+            let capacity = json!({"storageClassName": "hand", "capacity": size, "nodeTopology": {"matchLabels": {"host": host}}});
+            Arc::new(serde_json::from_value(capacity).expect("a capacity"))
+        });
+        view.volumes.capacities.insert("hand".to_owned(), published.into());
         assert_eq!(schedule(&pod, &view, &mut Rotation::default()).as_deref(), Ok("b"));
     }
 

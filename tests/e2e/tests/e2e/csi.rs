@@ -161,6 +161,7 @@ fn volume_lifecycle() -> Result<()> {
     ensure!(fixture.run("moved", "cat /data/file")? == "kept\n");
     kubectl.ok(&["delete", "pod", "moved", "--timeout=120s"])?;
     wait_for_value(kubectl, &["volumeattachments"], ".items[*].spec.nodeName", "")?;
+    wait_for_value(kubectl, &["pvc", "first"], ".status.conditions[*].reason", "NoPodsUsingPVC")?;
 
     fixture.pod("block", "worker-1", claimed("block"))?;
     fixture.pod("inline", "worker-1", json!({"csi": {"driver": DRIVER, "volumeAttributes": {"a": "b"}}}))?;

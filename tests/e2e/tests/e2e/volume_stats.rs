@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually};
 use serde_json::{Value, json};
 
-use crate::fixtures::{TIMEOUT, create_namespace, object, pod, wait_for_value};
+use crate::fixtures::{TIMEOUT, create_namespace, object, wait_for_value};
 
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] =
     &[Scenario { name: "volume_stats::hung_mount", run: hung_mount }];
@@ -63,7 +63,9 @@ fn hung_mount() -> Result<()> {
     }
     let volumes =
         ["hung", "good"].map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-    kubectl.apply(&pod("p", &cluster.registry()?, &["sleep", "1d"], &json!({"volumes": volumes})))?;
+    let mounts = ["hung", "good"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}));
+    let container = json!({"name": "c", "image": cluster.registry()?, "command": ["sleep", "1d"], "volumeMounts": mounts});
+    kubectl.apply(&object("v1", "Pod", "p", json!({"volumes": volumes, "containers": [container]})))?;
     wait_for_value(&kubectl, &["pod", "p"], ".status.phase", "Running")?;
     wait_for_claim(
         &kubectl,

@@ -1,6 +1,6 @@
 # The format is documented in ../rules.rs.
 - kind: storage.k8s.io/v1 CSIDriver
-  state: done, without SELinux mounts and periodic updates of the attach limit
+  state: done, without SELinux mounts
   defaults:
   - given: {spec: {}}
     becomes:
@@ -8,6 +8,7 @@
         attachRequired: true
         fsGroupPolicy: ReadWriteOnceWithFSType
         podInfoOnMount: false
+        preventPodSchedulingIfMissing: false
         requiresRepublish: false
         seLinuxMount: false
         storageCapacity: false
@@ -89,7 +90,6 @@
     errors: |
       spec: Invalid value: ...
 - kind: storage.k8s.io/v1 VolumeAttributesClass
-  state: stored but has no effect
   defaults: []
   invalid:
   - with: {driverName: null, parameters: null}
