@@ -53,7 +53,7 @@ func hostPathPlugin() {
 	flag.Bool("enable-topology", true, "has no effect")
 	parseFlags("statedir", "check-volume-lifecycle", "node-expand-required", "enable-controller-modify-volume")
 	if *remote != "" {
-		pair(listen(*endpoint), listen(*remote))
+		pair(*endpoint, listen(*remote))
 		return
 	}
 	// The socket's directory is in the worker's, so that nothing outlives the cluster.
@@ -67,17 +67,19 @@ func hostPathPlugin() {
 }
 
 // pair joins each client with a connection that the test process has opened through port forwarding.
-func pair(clients, servers net.Listener) {
+func pair(endpoint string, servers net.Listener) {
+	// Upstream's sidecars exit if they can connect but get no response, so the socket appears with the first server.
+	clients := sync.OnceValue(func() net.Listener { return listen(endpoint) })
 	relay := func(to, from net.Conn) {
 		io.Copy(to, from)
 		to.Close()
 	}
 	for {
-		client, err := clients.Accept()
+		server, err := servers.Accept()
 		if err != nil {
 			return
 		}
-		server, err := servers.Accept()
+		client, err := clients().Accept()
 		if err != nil {
 			return
 		}
