@@ -23,6 +23,7 @@ use crate::admission::fit::AdmittedPods;
 use crate::cgroups::hierarchy::{Hierarchy, QOS_CGROUPS};
 use crate::config::{CgroupDriver, KubeletConfig};
 use crate::context::{NodeContext, node_ref};
+use crate::metrics::CGROUP_DURATION;
 use crate::qos::{CgroupLimits, PERIOD_MICROS, SHARES_MIN, pod_limits, shares};
 
 const ROOT: &str = "/sys/fs/cgroup";
@@ -102,10 +103,14 @@ fn files(is_v2: bool, cgroup: &str, limits: &CgroupLimits) -> Vec<(PathBuf, Stri
 
 /// Creates a cgroup through the hierarchy's driver, and applies `limits`.
 async fn apply(hierarchy: &Hierarchy, cgroup: &str, limits: &CgroupLimits) -> io::Result<()> {
-    match hierarchy.driver {
+    let operation = if memory_mount().join(cgroup.trim_matches('/')).exists() { "update" } else { "create" };
+    let started = tokio::time::Instant::now();
+    let applied = match hierarchy.driver {
         CgroupDriver::Cgroupfs => write(cgroup, limits),
         CgroupDriver::Systemd => slices::apply(cgroup, limits, is_v2()).await,
-    }
+    };
+    CGROUP_DURATION.with([operation]).observe(started.elapsed().as_secs_f64());
+    applied
 }
 
 /// Starts the slices above those of pods, which systemd would otherwise create with its default dependencies.

@@ -428,9 +428,8 @@ fn call<'a, T: 'a>(
         let result = tokio::time::timeout(limit, request).await;
         metrics::RUNTIME_OPERATIONS.with([operation]).inc();
         metrics::RUNTIME_DURATION.with([operation]).observe(started.elapsed().as_secs_f64());
-        if !matches!(result, Ok(Ok(_))) {
-            metrics::RUNTIME_ERRORS.with([operation]).inc();
-        }
+        // The series starts at zero, so that a rate includes the first error.
+        metrics::RUNTIME_ERRORS.with([operation]).inc_by(u64::from(!matches!(result, Ok(Ok(_)))));
         match result {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(status.into()),

@@ -213,6 +213,7 @@ async fn serve(
         delegation: server::delegation::Delegation::new(node.client.clone(), node.config.node_name.clone()),
         node: node.clone(),
         stats: stats.clone(),
+        volumes: workers.runtime.volumes.clone(),
         pods: pods.clone(),
         tunnels: Arc::new(Semaphore::new(server::tunnel::TUNNELS_MAX)),
         streams: server::stream_limit::StreamLimit::default(),

@@ -39,6 +39,12 @@ pub(crate) static POD_START_DURATION: Metric<Histogram, 0> = Metric::new(
 );
 pub(crate) static POD_WORKER_DURATION: Metric<Histogram, 1> =
     Metric::new("kubelet_pod_worker_duration_seconds", "Time to sync a pod.", OPERATION, default_histogram);
+pub(crate) static CGROUP_DURATION: Metric<Histogram, 1> = Metric::new(
+    "kubelet_cgroup_manager_duration_seconds",
+    "Time to change a cgroup.",
+    OPERATION,
+    default_histogram,
+);
 
 pub(crate) static RELIST_DURATION: Metric<Histogram, 0> =
     Metric::new("kubelet_pleg_relist_duration_seconds", "Time to list the runtime.", [], default_histogram);

@@ -13,6 +13,7 @@ pub(crate) mod host_path;
 pub(crate) mod image;
 pub(crate) mod local_path;
 pub(crate) mod manager;
+mod metrics;
 pub(crate) mod nested;
 mod nfs;
 mod pod_certificate;

@@ -11,13 +11,14 @@ use jiff::Timestamp;
 pub(super) struct Exposition(BTreeMap<&'static str, String>);
 
 impl Exposition {
-    /// Adds a sample. A metric whose name ends in `_total` is a counter, and any other a gauge.
+    /// Adds a sample. A metric whose name ends in `_total` is a counter, and any other a gauge. Prometheus keeps
+    /// a sample that has a time for five minutes after its series has ended.
     pub(super) fn add(
         &mut self,
         name: &'static str,
         labels: &[(&str, &str)],
         value: impl Display,
-        at: Timestamp,
+        at: impl Into<Option<Timestamp>>,
     ) {
         let mut pairs = Vec::new();
         for (label, text) in labels {
@@ -25,8 +26,9 @@ impl Exposition {
             pairs.push(format!("{label}=\"{text}\""));
         }
         let labels = if pairs.is_empty() { String::new() } else { format!("{{{}}}", pairs.join(",")) };
+        let time = at.into().map_or_else(String::new, |at| format!(" {}", at.as_millisecond()));
         // Writing to a String cannot fail.
-        let _ = writeln!(self.0.entry(name).or_default(), "{name}{labels} {value} {}", at.as_millisecond());
+        let _ = writeln!(self.0.entry(name).or_default(), "{name}{labels} {value}{time}");
     }
 }
 

@@ -1,11 +1,12 @@
 //! The worker's metrics about itself and its probes. Those at `/metrics` include the proxy's.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use jiff::Timestamp;
+use client::k8s_openapi::api::core::v1::Pod;
 
 use crate::metrics::{DESIRED_PODS, NODE_NAME};
-use crate::pod::identity::mirrored;
+use crate::pod::identity::{mirrored, runtime_uid};
 use crate::prober::attempts;
 use crate::server::exposition::Exposition;
 use crate::server::state::Server;
@@ -18,7 +19,30 @@ pub(crate) fn render(server: &Server) -> String {
     let statics = pods.iter().filter(|pod| mirrored(pod).is_some()).count();
     DESIRED_PODS.with(["true"]).set(statics as f64);
     DESIRED_PODS.with([""]).set((pods.len() - statics) as f64);
-    format!("{}{}", claims(server), client::metrics::encode())
+    format!("{}{}{}", count_volumes(server, &pods), claims(server), client::metrics::encode())
+}
+
+/// A pod has statistics only after all of its volumes have been set up.
+fn count_volumes(server: &Server, pods: &[Arc<Pod>]) -> Exposition {
+    let stats = server.stats.latest();
+    let mut counts: BTreeMap<(String, &str), u32> = BTreeMap::new();
+    for pod in pods {
+        if matches!(
+            pod.status.as_ref().and_then(|status| status.phase.as_deref()),
+            Some("Succeeded" | "Failed")
+        ) {
+            continue;
+        }
+        for (plugin, is_set_up) in server.volumes.states(pod, stats.pods.contains_key(runtime_uid(pod))) {
+            *counts.entry((plugin.clone(), "desired_state_of_world")).or_default() += 1;
+            *counts.entry((plugin, "actual_state_of_world")).or_default() += u32::from(is_set_up);
+        }
+    }
+    let mut out = Exposition::default();
+    for ((plugin, state), count) in counts {
+        out.add("volume_manager_total_volumes", &[("plugin_name", &plugin), ("state", state)], count, None);
+    }
+    out
 }
 
 /// Returns the usage of each claim, once even if several pods mount it.
@@ -26,18 +50,17 @@ fn claims(server: &Server) -> Exposition {
     let mut out = Exposition::default();
     let samples = server.stats.volumes.samples();
     let mut seen = BTreeSet::new();
-    let now = Timestamp::now();
     for sample in &samples {
         let Some(claim) = &sample.claim else { continue };
         let labels = [("namespace", sample.pod.namespace.as_str()), ("persistentvolumeclaim", claim)];
         if seen.insert(labels) {
             let Usage { bytes, inodes } = sample.usage;
-            out.add("kubelet_volume_stats_capacity_bytes", &labels, bytes.total, now);
-            out.add("kubelet_volume_stats_used_bytes", &labels, bytes.used, now);
-            out.add("kubelet_volume_stats_available_bytes", &labels, bytes.available, now);
-            out.add("kubelet_volume_stats_inodes", &labels, inodes.total, now);
-            out.add("kubelet_volume_stats_inodes_used", &labels, inodes.used, now);
-            out.add("kubelet_volume_stats_inodes_free", &labels, inodes.available, now);
+            out.add("kubelet_volume_stats_capacity_bytes", &labels, bytes.total, None);
+            out.add("kubelet_volume_stats_used_bytes", &labels, bytes.used, None);
+            out.add("kubelet_volume_stats_available_bytes", &labels, bytes.available, None);
+            out.add("kubelet_volume_stats_inodes", &labels, inodes.total, None);
+            out.add("kubelet_volume_stats_inodes_used", &labels, inodes.used, None);
+            out.add("kubelet_volume_stats_inodes_free", &labels, inodes.available, None);
         }
     }
     out
@@ -46,7 +69,6 @@ fn claims(server: &Server) -> Exposition {
 /// Renders `/metrics/probes`.
 pub(crate) fn probes(server: &Server) -> String {
     let mut out = Exposition::default();
-    let now = Timestamp::now();
     for (uid, pod) in &server.stats.latest().pods {
         for container in &pod.containers {
             for (kind, result, count) in attempts::of(&container.id) {
@@ -58,7 +80,7 @@ pub(crate) fn probes(server: &Server) -> String {
                     ("probe_type", kind),
                     ("result", result),
                 ];
-                out.add("prober_probe_total", &labels, count, now);
+                out.add("prober_probe_total", &labels, count, None);
             }
         }
     }
@@ -68,10 +90,9 @@ pub(crate) fn probes(server: &Server) -> String {
 /// Renders `/metrics/slis`: whether each background job is healthy.
 pub(crate) fn slis(server: &Server) -> String {
     let mut out = Exposition::default();
-    let now = Timestamp::now();
     for report in server.health.reports() {
         let labels = [("name", &*report.name), ("type", "healthz")];
-        out.add("kubernetes_healthcheck", &labels, u8::from(report.problem.is_none()), now);
+        out.add("kubernetes_healthcheck", &labels, u8::from(report.problem.is_none()), None);
     }
     out.to_string()
 }

@@ -16,6 +16,7 @@ use crate::server::delegation::Delegation;
 use crate::server::response::HttpError;
 use crate::server::stream_limit::{StreamLimit, StreamSlot};
 use crate::stats::Stats;
+use crate::volumes::manager::VolumeManager;
 
 /// State shared by the request handlers.
 pub(crate) struct Server {
@@ -24,6 +25,7 @@ pub(crate) struct Server {
     pub(crate) node: Arc<NodeContext>,
     pub(crate) delegation: Delegation,
     pub(crate) stats: Arc<Stats>,
+    pub(crate) volumes: Arc<VolumeManager>,
     pub(crate) pods: Informer<Pod>,
     /// One permit for each open tunnel.
     pub(crate) tunnels: Arc<Semaphore>,

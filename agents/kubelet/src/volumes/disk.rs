@@ -75,9 +75,9 @@ impl Local {
         tokio::task::spawn_blocking(work).await.map_err(io::Error::from)?
     }
 
-    /// Grows the file system at `point` to the size of the disk. A directory is grown by whoever provides it.
+    /// Grows the file system at `point` to the size of the disk. A directory has no mount point, and needs nothing.
     pub(super) async fn expand(self, point: PathBuf) -> Result<(), DiskError> {
-        if point == self.path {
+        if !point.exists() {
             return Ok(());
         }
         let work = move || match self.fs_type.as_str() {

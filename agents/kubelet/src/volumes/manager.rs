@@ -37,6 +37,7 @@ use crate::volumes::csi::source::Source;
 use crate::volumes::disk::{self, Local, is_block_device};
 use crate::volumes::error::{ClaimError, SetUpError, VolumeError};
 use crate::volumes::host_path::{DIR_MODE, host_path, relocate};
+use crate::volumes::metrics::{self, timed};
 use crate::volumes::nfs::{self, Export};
 use crate::volumes::pod_certificate::PodCertificates;
 use crate::volumes::token::TokenManager;
@@ -138,7 +139,7 @@ impl VolumeManager {
     /// Sets up a pod's claims, CSI and NFS volumes, which can take minutes. Idempotent.
     pub(crate) async fn set_up_external(&self, pod: &Pod, node: Option<&Node>) -> Result<(), VolumeError> {
         for volume in used_external(pod) {
-            self.mount(pod, volume, node).await?;
+            timed(volume, Box::pin(self.mount(pod, volume, node))).await?;
         }
         Ok(())
     }
@@ -148,7 +149,7 @@ impl VolumeManager {
         let mut files = VolumeFiles::new();
         // Image volumes are mounted later, when a container that uses them starts.
         for volume in volumes(content.pod).filter(|volume| volume.image.is_none() && !is_external(volume)) {
-            let made = self.set_up_one(content, volume, &mut files).await;
+            let made = timed(volume, Box::pin(self.set_up_one(content, volume, &mut files))).await;
             made.map_err(|error| VolumeError::SetUp {
                 volume: volume.name.clone(),
                 source: Box::new(error),
@@ -162,20 +163,19 @@ impl VolumeManager {
         let has_csi = self.csi.is_used_by(pod.metadata.uid.as_deref().unwrap_or_default());
         for volume in used_external(pod) {
             let known = self.resolved.lock().get(&key(pod, volume)).cloned();
-            let local =
-                known.filter(|known| known.plugin == claim::LOCAL_PLUGIN && !known.location.read_only);
-            if !has_csi && local.is_none() {
+            // A volume that an earlier process has set up is not known.
+            if !has_csi && known.is_some_and(|known| known.plugin != claim::LOCAL_PLUGIN) {
                 continue;
             }
             let Ok(Resolved { name, backing, bound }) = self.resolve(pod, volume).await else { continue };
-            match (backing, bound, local) {
+            match (backing, bound) {
                 (Backing::Csi(source), ..) => {
                     if let Err(error) = self.csi.set_up(pod, &source, &self.tokens).await {
                         tracing::warn!(volume = name, %error, "failed to refresh CSI volume");
                     }
                 }
-                (Backing::Local(local), Some(bound), Some(mounted)) => {
-                    self.expand_local(local, &bound, mounted.location.path).await
+                (Backing::Local(local), Some(bound)) => {
+                    self.expand_local(local, &bound, self.disk_mount_point(pod, &name)).await
                 }
                 _ => {}
             }
@@ -183,10 +183,10 @@ impl VolumeManager {
     }
 
     /// Completes the expansion of a local volume whose PersistentVolume has grown.
-    async fn expand_local(&self, local: Local, Bound { claim, volume }: &Bound, path: PathBuf) {
+    async fn expand_local(&self, local: Local, Bound { claim, volume }: &Bound, point: PathBuf) {
         let Some(spec) = &volume.spec else { return };
         let Some((size, _)) = expand::due(claim, spec, expand::claimed_bytes(claim)) else { return };
-        let error = local.expand(path).await.err();
+        let error = local.expand(point).await.err();
         let failure = error.map(|error| expand::Failure { message: error.to_string(), is_infeasible: false });
         if let Err(error) = expand::report(&self.client, claim, size, failure).await {
             tracing::warn!(volume = volume.metadata.name, %error, "failed to report volume expansion");
@@ -212,6 +212,16 @@ impl VolumeManager {
     /// Returns a message if a certificate in a volume of the pod should have been renewed by now.
     pub(crate) fn overdue_certificate(&self, uid: &str) -> Option<String> {
         self.certificates.overdue(uid)
+    }
+
+    /// Returns the plugin of each volume that the pod needs, and whether the volume is set up.
+    pub(crate) fn states(&self, pod: &Pod, has_sandbox: bool) -> Vec<(String, bool)> {
+        let resolved = self.resolved.lock();
+        let state = |volume| match resolved.get(&key(pod, volume)) {
+            Some(mounted) => (mounted.plugin.clone(), true),
+            None => (metrics::plugin(volume).to_owned(), has_sandbox),
+        };
+        volumes(pod).filter(|volume| !is_external(volume)).chain(used_external(pod)).map(state).collect()
     }
 
     /// Returns the host locations of a pod's volumes, by name.

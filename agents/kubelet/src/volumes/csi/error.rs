@@ -57,6 +57,12 @@ impl CsiError {
             )
     }
 
+    /// Returns whether the driver will never accept the arguments of the call.
+    pub(super) fn is_infeasible(&self) -> bool {
+        let CsiError::Driver(status) = self else { return false };
+        matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
+    }
+
     /// Returns the conversion for a failed API request. `action` completes "failed to".
     pub(super) fn api(action: impl Into<String>) -> impl FnOnce(kube::Error) -> CsiError {
         |error| CsiError::Api { action: action.into(), error: Box::new(error) }

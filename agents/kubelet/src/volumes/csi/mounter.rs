@@ -12,7 +12,7 @@ use client::k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAtta
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Patch, PatchParams};
 use client::kube::{Api, Client, ResourceExt};
-use client::volume_claims::{attachment_name, unique_volume_name, volumes_in_use};
+use client::volume_claims::{attachment_name, requested, unique_volume_name, volumes_in_use};
 use client::{EventQueue, Informer, ObjectKey, path_segment};
 use component_base::{Backoff, Task};
 use futures::future::join_all;
@@ -37,7 +37,7 @@ use super::registration::{Driver, DriverHandler, Drivers};
 use super::source::Source;
 use crate::checkpoint;
 use crate::mounts::is_mounted;
-use crate::plugins::rpc::{OPERATION_TIMEOUT, call, describe};
+use crate::plugins::rpc::{OPERATION_TIMEOUT, call};
 use crate::plugins::watcher::{Handler, PluginWatcher};
 use crate::pod::identity::PodIdentity;
 use crate::pod::spec::service_account;
@@ -581,13 +581,13 @@ impl CsiVolumes {
         };
         let outcome =
             call::<_, ()>(&driver.socket, "/csi.v1.Node/NodeExpandVolume", OPERATION_TIMEOUT, request).await;
+        let outcome = outcome.map_err(CsiError::Driver);
         if expand::claimed_bytes(claim) < bytes {
-            let failure = outcome.as_ref().err().map(|status| expand::Failure {
-                message: describe(status),
-                is_infeasible: matches!(
-                    status.code(),
-                    Code::InvalidArgument | Code::OutOfRange | Code::NotFound
-                ),
+            // The resizer takes up a changed request only after the node has given up on the old one.
+            let is_superseded = requested(claim) != bytes;
+            let failure = outcome.as_ref().err().map(|error| expand::Failure {
+                message: error.to_string(),
+                is_infeasible: error.is_infeasible() || (is_superseded && !error.is_uncertain()),
             });
             let patched = expand::report(&self.client, claim, size, failure).await;
             patched.map_err(CsiError::api("update the claim's status"))?;
