@@ -22,6 +22,7 @@ pub(crate) fn as_container(ephemeral: &EphemeralContainer) -> Container {
         env: own.env,
         env_from: own.env_from,
         volume_mounts: own.volume_mounts,
+        volume_devices: own.volume_devices,
         security_context: own.security_context,
         stdin: own.stdin,
         stdin_once: own.stdin_once,
