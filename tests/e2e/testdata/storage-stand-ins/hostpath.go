@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"flag"
 	"io"
 	"log"
@@ -17,7 +18,7 @@ import (
 )
 
 // driver keeps volumes and snapshots as directories and sparse files. It rejects calls that break the order of the
-// specification. Its state lasts as long as its process.
+// specification.
 type driver struct {
 	csi.UnimplementedIdentityServer
 	csi.UnimplementedControllerServer
@@ -32,12 +33,12 @@ type driver struct {
 }
 
 type volume struct {
-	path  string
-	bytes int64
+	Path  string
+	Bytes int64
 	// The loop device of a block volume, which is released when this is closed.
 	device                         *os.File
-	isInline, isAttached, isStaged bool
-	targets                        map[string]bool
+	IsInline, IsAttached, IsStaged bool
+	Targets                        map[string]bool
 }
 
 func hostPathPlugin() {
@@ -59,11 +60,35 @@ func hostPathPlugin() {
 	// The socket's directory is in the worker's, so that nothing outlives the cluster.
 	listener := listen(*endpoint)
 	d.dir = filepath.Dir(listener.Addr().String())
+	d.restore()
 	server := grpc.NewServer(grpc.UnaryInterceptor(d.intercept))
 	csi.RegisterIdentityServer(server, d)
 	csi.RegisterControllerServer(server, d)
 	csi.RegisterNodeServer(server, d)
 	log.Print(server.Serve(listener))
+}
+
+// save keeps the state for a restart, which the liveness probe causes on a busy host.
+func (d *driver) save() {
+	state := must(json.Marshal([]any{d.volumes, d.snapshots}))
+	if err := errors.Join(os.WriteFile(d.dir+"/state.new", state, 0o600), os.Rename(d.dir+"/state.new", d.dir+"/state")); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func (d *driver) restore() {
+	state, err := os.ReadFile(d.dir + "/state")
+	if errors.Is(err, os.ErrNotExist) {
+		return
+	}
+	if err := json.Unmarshal(must(state, err), &[]any{&d.volumes, &d.snapshots}); err != nil {
+		log.Fatal(err)
+	}
+	for _, v := range d.volumes {
+		if found, err := os.Stat(v.Path); err == nil && !found.IsDir() {
+			v.device = must(attachLoopDevice(v.Path, found.Size()))
+		}
+	}
 }
 
 // pair joins each client with a connection that the test process has opened through port forwarding.
@@ -93,6 +118,7 @@ func (d *driver) intercept(ctx context.Context, request any, info *grpc.UnarySer
 	d.lock.Lock()
 	defer d.lock.Unlock()
 	response, err := handle(ctx, request)
+	d.save()
 	entry := object{"Method": info.FullMethod, "Request": request}
 	if err != nil {
 		entry["Error"], entry["FullError"] = err.Error(), status.Convert(err).Proto()

@@ -56,11 +56,11 @@ func (d *driver) copy(from, to string) error {
 }
 
 func (d *driver) create(id string, bytes int64, capability *csi.VolumeCapability) (err error) {
-	v := &volume{path: filepath.Join(d.dir, id), bytes: bytes, targets: map[string]bool{}}
+	v := &volume{Path: filepath.Join(d.dir, id), Bytes: bytes, Targets: map[string]bool{}}
 	if capability.GetBlock() != nil {
-		v.device, err = attachLoopDevice(v.path, bytes)
+		v.device, err = attachLoopDevice(v.Path, bytes)
 	} else {
-		err = os.MkdirAll(v.path, 0o777)
+		err = os.MkdirAll(v.Path, 0o777)
 	}
 	if err == nil {
 		d.volumes[id] = v
@@ -106,12 +106,12 @@ func (d *driver) DeleteVolume(_ context.Context, r *csi.DeleteVolumeRequest) (*c
 	if v == nil {
 		return &csi.DeleteVolumeResponse{}, nil
 	}
-	if v.isAttached || v.isStaged {
+	if v.IsAttached || v.IsStaged {
 		return nil, outOfOrder("in use")
 	}
 	v.device.Close()
 	delete(d.volumes, r.VolumeId)
-	return &csi.DeleteVolumeResponse{}, os.RemoveAll(v.path)
+	return &csi.DeleteVolumeResponse{}, os.RemoveAll(v.Path)
 }
 
 func (d *driver) ControllerPublishVolume(_ context.Context, r *csi.ControllerPublishVolumeRequest) (*csi.ControllerPublishVolumeResponse, error) {
@@ -119,16 +119,16 @@ func (d *driver) ControllerPublishVolume(_ context.Context, r *csi.ControllerPub
 	if v == nil {
 		return nil, errNoVolume
 	}
-	v.isAttached = true
+	v.IsAttached = true
 	return &csi.ControllerPublishVolumeResponse{}, nil
 }
 
 func (d *driver) ControllerUnpublishVolume(_ context.Context, r *csi.ControllerUnpublishVolumeRequest) (*csi.ControllerUnpublishVolumeResponse, error) {
 	if v := d.volumes[r.VolumeId]; v != nil {
-		if v.isStaged {
+		if v.IsStaged {
 			return nil, outOfOrder("staged")
 		}
-		v.isAttached = false
+		v.IsAttached = false
 	}
 	return &csi.ControllerUnpublishVolumeResponse{}, nil
 }
@@ -142,8 +142,8 @@ func (d *driver) ControllerExpandVolume(_ context.Context, r *csi.ControllerExpa
 	if r.CapacityRange.RequiredBytes > 1<<40 {
 		return nil, status.Error(codes.OutOfRange, "a volume has at most 1 TiB")
 	}
-	v.bytes = r.CapacityRange.RequiredBytes
-	return &csi.ControllerExpandVolumeResponse{CapacityBytes: v.bytes, NodeExpansionRequired: true}, nil
+	v.Bytes = r.CapacityRange.RequiredBytes
+	return &csi.ControllerExpandVolumeResponse{CapacityBytes: v.Bytes, NodeExpansionRequired: true}, nil
 }
 
 func (d *driver) ControllerModifyVolume(_ context.Context, r *csi.ControllerModifyVolumeRequest) (*csi.ControllerModifyVolumeResponse, error) {
@@ -164,7 +164,7 @@ func (d *driver) CreateSnapshot(_ context.Context, r *csi.CreateSnapshotRequest)
 		if err := d.copy(r.SourceVolumeId, r.Name); err != nil {
 			return nil, err
 		}
-		d.snapshots[r.Name] = &csi.Snapshot{SnapshotId: r.Name, SourceVolumeId: r.SourceVolumeId, SizeBytes: v.bytes, CreationTime: timestamppb.Now(), ReadyToUse: true}
+		d.snapshots[r.Name] = &csi.Snapshot{SnapshotId: r.Name, SourceVolumeId: r.SourceVolumeId, SizeBytes: v.Bytes, CreationTime: timestamppb.Now(), ReadyToUse: true}
 	}
 	return &csi.CreateSnapshotResponse{Snapshot: d.snapshots[r.Name]}, nil
 }

@@ -30,10 +30,10 @@ func (d *driver) NodeStageVolume(_ context.Context, r *csi.NodeStageVolumeReques
 	if v == nil {
 		return nil, errNoVolume
 	}
-	if d.attaches && !v.isAttached {
+	if d.attaches && !v.IsAttached {
 		return nil, outOfOrder("not attached")
 	}
-	v.isStaged = true
+	v.IsStaged = true
 	return &csi.NodeStageVolumeResponse{}, nil
 }
 
@@ -42,10 +42,10 @@ func (d *driver) NodeUnstageVolume(_ context.Context, r *csi.NodeUnstageVolumeRe
 	if v == nil {
 		return nil, errNoVolume
 	}
-	if len(v.targets) > 0 {
+	if len(v.Targets) > 0 {
 		return nil, outOfOrder("published")
 	}
-	v.isStaged = false
+	v.IsStaged = false
 	return &csi.NodeUnstageVolumeResponse{}, nil
 }
 
@@ -54,19 +54,19 @@ func (d *driver) NodePublishVolume(_ context.Context, r *csi.NodePublishVolumeRe
 		if err := d.create(r.VolumeId, 0, r.VolumeCapability); err != nil {
 			return nil, err
 		}
-		d.volumes[r.VolumeId].isInline = true
+		d.volumes[r.VolumeId].IsInline = true
 	}
 	v := d.volumes[r.VolumeId]
 	switch {
 	case v == nil:
 		return nil, errNoVolume
-	case !v.isInline && !v.isStaged:
+	case !v.IsInline && !v.IsStaged:
 		return nil, outOfOrder("not staged")
-	case v.targets[r.TargetPath]:
+	case v.Targets[r.TargetPath]:
 		return &csi.NodePublishVolumeResponse{}, nil
 	}
 	// The mount fails if these have.
-	source := v.path
+	source := v.Path
 	if v.device != nil {
 		source = v.device.Name()
 		os.WriteFile(r.TargetPath, nil, 0o600)
@@ -75,7 +75,7 @@ func (d *driver) NodePublishVolume(_ context.Context, r *csi.NodePublishVolumeRe
 	}
 	err := unix.Mount(source, r.TargetPath, "", unix.MS_BIND, "")
 	if err == nil {
-		v.targets[r.TargetPath] = true
+		v.Targets[r.TargetPath] = true
 	}
 	return &csi.NodePublishVolumeResponse{}, err
 }
@@ -85,22 +85,22 @@ func (d *driver) NodeUnpublishVolume(_ context.Context, r *csi.NodeUnpublishVolu
 	if v == nil {
 		return nil, errNoVolume
 	}
-	if v.targets[r.TargetPath] {
+	if v.Targets[r.TargetPath] {
 		if err := unix.Unmount(r.TargetPath, 0); err != nil {
 			return nil, err
 		}
 	}
-	delete(v.targets, r.TargetPath)
+	delete(v.Targets, r.TargetPath)
 	err := os.RemoveAll(r.TargetPath)
-	if v.isInline {
+	if v.IsInline {
 		delete(d.volumes, r.VolumeId)
-		err = errors.Join(err, os.RemoveAll(v.path))
+		err = errors.Join(err, os.RemoveAll(v.Path))
 	}
 	return &csi.NodeUnpublishVolumeResponse{}, err
 }
 
 func (d *driver) NodeExpandVolume(_ context.Context, r *csi.NodeExpandVolumeRequest) (*csi.NodeExpandVolumeResponse, error) {
-	if v := d.volumes[r.VolumeId]; v == nil || !v.isStaged {
+	if v := d.volumes[r.VolumeId]; v == nil || !v.IsStaged {
 		return nil, outOfOrder("not staged")
 	}
 	return &csi.NodeExpandVolumeResponse{}, nil
