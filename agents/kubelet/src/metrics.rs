@@ -8,8 +8,6 @@ pub(crate) static NODE_NAME: Metric<Gauge, 1> =
     Metric::new("kubelet_node_name", "The node's name. The value is always 1.", ["node"], Gauge::default);
 pub(crate) static DESIRED_PODS: Metric<Gauge, 1> =
     Metric::new("kubelet_desired_pods", "Pods bound to the node.", ["static"], Gauge::default);
-pub(crate) static VOLUMES: Metric<Gauge, 1> =
-    Metric::new("volume_manager_total_volumes", "Volumes of unfinished pods.", ["state"], Gauge::default);
 pub(crate) static RUNNING_PODS: Metric<Gauge, 0> =
     Metric::new("kubelet_running_pods", "Pods with a ready sandbox.", [], Gauge::default);
 pub(crate) static RUNNING_CONTAINERS: Metric<Gauge, 1> =

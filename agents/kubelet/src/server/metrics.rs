@@ -1,16 +1,15 @@
 //! The worker's metrics about itself and its probes. Those at `/metrics` include the proxy's.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::Pod;
 
-use crate::metrics::{DESIRED_PODS, NODE_NAME, VOLUMES};
+use crate::metrics::{DESIRED_PODS, NODE_NAME};
 use crate::pod::identity::{mirrored, runtime_uid};
 use crate::prober::attempts;
 use crate::server::exposition::Exposition;
 use crate::server::state::Server;
-use crate::volumes::manager::volumes;
 use crate::volumes::usage::Usage;
 
 /// Renders the current metrics in the Prometheus text format.
@@ -20,15 +19,13 @@ pub(crate) fn render(server: &Server) -> String {
     let statics = pods.iter().filter(|pod| mirrored(pod).is_some()).count();
     DESIRED_PODS.with(["true"]).set(statics as f64);
     DESIRED_PODS.with([""]).set((pods.len() - statics) as f64);
-    count_volumes(server, &pods);
-    format!("{}{}", claims(server), client::metrics::encode())
+    format!("{}{}{}", count_volumes(server, &pods), claims(server), client::metrics::encode())
 }
 
 /// A pod has statistics only after all of its volumes have been set up.
-fn count_volumes(server: &Server, pods: &[Arc<Pod>]) {
+fn count_volumes(server: &Server, pods: &[Arc<Pod>]) -> Exposition {
     let stats = server.stats.latest();
-    let mut desired = 0;
-    let mut actual = 0;
+    let mut counts: BTreeMap<(String, &str), u32> = BTreeMap::new();
     for pod in pods {
         if matches!(
             pod.status.as_ref().and_then(|status| status.phase.as_deref()),
@@ -36,13 +33,16 @@ fn count_volumes(server: &Server, pods: &[Arc<Pod>]) {
         ) {
             continue;
         }
-        desired += volumes(pod).count();
-        if stats.pods.contains_key(runtime_uid(pod)) {
-            actual += volumes(pod).count();
+        for (plugin, is_set_up) in server.volumes.states(pod, stats.pods.contains_key(runtime_uid(pod))) {
+            *counts.entry((plugin.clone(), "desired_state_of_world")).or_default() += 1;
+            *counts.entry((plugin, "actual_state_of_world")).or_default() += u32::from(is_set_up);
         }
     }
-    VOLUMES.with(["desired_state_of_world"]).set(desired as f64);
-    VOLUMES.with(["actual_state_of_world"]).set(actual as f64);
+    let mut out = Exposition::default();
+    for ((plugin, state), count) in counts {
+        out.add("volume_manager_total_volumes", &[("plugin_name", &plugin), ("state", state)], count, None);
+    }
+    out
 }
 
 /// Returns the usage of each claim, once even if several pods mount it.

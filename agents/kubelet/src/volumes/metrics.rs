@@ -20,7 +20,7 @@ pub(super) async fn timed<T, E>(volume: &Volume, set_up: impl Future<Output = Re
     result
 }
 
-fn plugin(volume: &Volume) -> &'static str {
+pub(super) fn plugin(volume: &Volume) -> &'static str {
     match volume {
         Volume { config_map: Some(_), .. } => "kubernetes.io/configmap",
         Volume { csi: Some(_), .. } => "kubernetes.io/csi",
