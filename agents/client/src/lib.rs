@@ -5,7 +5,7 @@
 //! - Reconcile loops: [`informer`], [`workqueue`], [`quarantine`], [`event_recorder`], [`event_queue`] and
 //!   [`metrics`].
 //! - Rules on which several agents must agree (`k8s.io/component-helpers`): [`quantity`], [`pod_resources`],
-//!   [`quota`], [`node_selector`], [`node_fit`], [`load_balancer`] and [`volume_claims`].
+//!   [`quota`], [`node_selector`], [`node_fit`], [`load_balancer`], [`resource_claims`] and [`volume_claims`].
 //!
 //! # Invariants
 //! - An agent never switches to a leader older than one that it has already seen.
@@ -32,6 +32,7 @@ pub mod pod_resources;
 pub mod quantity;
 pub mod quarantine;
 pub mod quota;
+pub mod resource_claims;
 mod resource_views;
 mod rest_metrics;
 pub mod transport;

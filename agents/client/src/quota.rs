@@ -1,15 +1,18 @@
 //! ResourceQuota usage and scopes of typed objects, for the quota controller. The rules are in
 //! [`resources::quota`], which admission uses too.
 
+use std::sync::Arc;
+
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodSpec, ResourceQuotaSpec, Service};
 use resources::quota::scope::Scope;
-use resources::quota::usage;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
+use resources::quota::{devices, usage};
 use resources::view::{ClaimView, PodView, ServiceView};
 
 use crate::pod_resources::{Resources, to_integers};
 use crate::resource_views::{TypedPodSpec, resource_list};
-use crate::volume_claims;
+use crate::{resource_claims, volume_claims};
 
 /// Returns the object-count usage of `objects` objects of `resource` (`plural.group`).
 pub fn object_count_usage(resource: &str, objects: usize) -> Resources {
@@ -38,6 +41,21 @@ pub fn service_usage(service: &Service) -> Resources {
 /// Returns the usage of a PersistentVolumeClaim.
 pub fn claim_usage(claim: &PersistentVolumeClaim) -> Resources {
     to_integers(usage::of_claim(&claim_view(claim)))
+}
+
+/// Returns the usage of a ResourceClaim's devices. `owner` is the pod that has the name of its controller.
+pub fn device_usage(claim: &ResourceClaim, classes: &[Arc<DeviceClass>], owner: Option<&Pod>, now: Timestamp) -> Resources {
+    let mut pod_usage = resources::ResourceList::new();
+    if let Some(pod) = owner
+        && resource_claims::extended_status(pod).map(|status| &status.resource_claim_name) == claim.metadata.name.as_ref()
+    {
+        pod_usage = usage::of_pod(&pod_view(pod, &PodSpec::default()), now.as_second());
+    }
+    let extended_name = |name: &str| {
+        let class = classes.iter().find(|class| class.metadata.name.as_deref() == Some(name))?;
+        class.spec.as_ref()?.extended_resource_name.clone()
+    };
+    to_integers(devices::usage(&serde_json::json!({"spec": claim.spec}), extended_name, &pod_usage))
 }
 
 /// Returns whether a quota has scopes, in which case only pods and PVCs can count toward it.

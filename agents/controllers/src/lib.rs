@@ -22,6 +22,7 @@ pub mod clusterrole_aggregation;
 pub mod cronjob;
 pub mod daemonset;
 pub mod deployment;
+pub mod devices;
 pub mod disruption;
 pub mod disruption_target;
 pub mod endpoints;
@@ -115,6 +116,9 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
         Arc::new(disruption_target::StaleDisruptionController::new(informers)),
         Arc::new(clusterrole_aggregation::ClusterRoleAggregationController::new(informers)),
         Arc::new(resource_quota::ResourceQuotaController::new(informers, monitors.clone())),
+        Arc::new(devices::pod_claims::PodClaimsController::new(informers)),
+        Arc::new(devices::claim_release::ClaimReleaseController::new(informers)),
+        Arc::new(devices::taint_eviction::DeviceTaintEvictionController::new(informers)),
         Arc::new(volumes::binder::VolumeBinder::new(informers)),
         Arc::new(volumes::reclaim::VolumeReclaimer::new(informers)),
         Arc::new(volumes::protection::VolumeProtection::new(informers)),

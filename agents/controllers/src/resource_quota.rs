@@ -16,9 +16,10 @@ use client::k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
 };
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use client::k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use client::pod_resources::{Resources, add};
 use client::quota::{
-    claim_matches_scopes, claim_usage, has_scopes, object_count_usage, pod_matches_scopes, pod_usage,
+    claim_matches_scopes, claim_usage, device_usage, has_scopes, object_count_usage, pod_matches_scopes, pod_usage,
     service_usage,
 };
 use client::{Informer, Informers, ObjectKey};
@@ -28,7 +29,7 @@ use serde_json::json;
 use crate::framework::action::{Action, ActionError, Response};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::keys_of;
+use crate::framework::handlers::{controller_key, keys_of};
 use crate::framework::key_state::KeyState;
 use crate::framework::resource_monitors::{Monitor, ResourceMonitors};
 use crate::util::pod::{is_finished, is_terminating};
@@ -48,6 +49,8 @@ pub struct ResourceQuotaController {
     pods: Informer<Pod>,
     services: Informer<Service>,
     claims: Informer<PersistentVolumeClaim>,
+    resource_claims: Informer<ResourceClaim>,
+    device_classes: Informer<DeviceClass>,
     monitors: Arc<ResourceMonitors>,
     lease_revision: AtomicU64,
     /// Object counts fetched from the API server for the next plan, by resource; `None` if the request failed.
@@ -62,6 +65,8 @@ impl ResourceQuotaController {
             pods: informers.of(),
             services: informers.of(),
             claims: informers.of(),
+            resource_claims: informers.of(),
+            device_classes: informers.of(),
             monitors,
             lease_revision: AtomicU64::new(1),
             counted: KeyState::default(),
@@ -186,6 +191,11 @@ impl Controller for ResourceQuotaController {
         content.pods = self.pods.list_in(&key.namespace);
         content.services = self.services.list_in(&key.namespace);
         content.claims = self.claims.list_in(&key.namespace);
+        let classes = self.device_classes.list();
+        for claim in self.resource_claims.list_in(&key.namespace) {
+            let owner = controller_key::<Pod>(&claim.metadata).and_then(|owner| self.pods.get(&owner));
+            add(&mut content.devices, &device_usage(&claim, &classes, owner.as_deref(), now));
+        }
         Plan { actions: plan(&quota, &content, now).into_iter().collect(), requeue_after: Some(RESYNC) }
     }
 
@@ -225,6 +235,8 @@ pub struct Content {
     pub services: Vec<Arc<Service>>,
     /// The PersistentVolumeClaims.
     pub claims: Vec<Arc<PersistentVolumeClaim>>,
+    /// The usage of the ResourceClaims.
+    pub devices: Resources,
     /// Object counts by group-qualified resource name, such as `deployments.apps`.
     pub counts: BTreeMap<String, i64>,
     /// The quota keys that could not be counted. They keep their previous usage.
@@ -262,6 +274,7 @@ fn usage(quota: &ResourceQuota, content: &Content, now: Timestamp) -> Resources 
     if has_scopes(&spec) {
         return total;
     }
+    add(&mut total, &content.devices);
     content.services.iter().for_each(|service| add(&mut total, &service_usage(service)));
     for (resource, count) in &content.counts {
         total.extend(object_count_usage(resource, usize::try_from(*count).unwrap_or(0)));

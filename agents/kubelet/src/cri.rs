@@ -125,6 +125,16 @@ impl Cri {
         }
     }
 
+    /// Returns whether the runtime would start a container without its CDI devices. CRI has no feature for that.
+    pub(crate) async fn ignores_cdi_devices(&self) -> Result<bool, CriError> {
+        let version = self.version().await?;
+        let request = cri::StatusRequest { verbose: true };
+        let status = call("status", CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
+        let has = |setting| status.info.values().any(|text| text.contains(setting));
+        let is_containerd_1 = version.runtime_name == "containerd" && version.runtime_version.trim_start_matches('v').starts_with("1.");
+        Ok(has(r#""enableCDI":false"#) || (is_containerd_1 && !has(r#""enableCDI":true"#)))
+    }
+
     /// Returns the `RuntimeReady` and `NetworkReady` conditions.
     pub(crate) async fn ready(&self) -> Result<Readiness, CriError> {
         let request = cri::StatusRequest { verbose: false };

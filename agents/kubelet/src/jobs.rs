@@ -85,6 +85,7 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
         let dir = it.node.config.root_dir.join(DEVICE_PLUGINS_DIR);
         devices::server::run(it.workers.devices.clone(), dir, task).boxed()
     });
+    spawn(api("resource-slices"), |it, task| it.workers.runtime.claims.drivers.clone().remove_stale_slices(task).boxed());
     spawn(host("log-rotation"), |it, _| runtime::log_rotation::run(it.node).boxed());
     spawn(host("shutdown"), |it, _| {
         shutdown::run(it.node, it.workers.eviction.clone(), it.workers.admitted.clone(), it.pods, it.stop)

@@ -21,7 +21,7 @@
 //!   (node status, lease and routes) and `shutdown`.
 //! - Pod sync: `pleg`, `static_pods`, `status`, `plan`, `runtime` and `prober`.
 //! - Node resources: `eviction`, `fence`, `images`, `volumes`, `stats`, `containerd`, `host_layout`, `cgroups`,
-//!   `devices` and `admission`.
+//!   `devices`, `resource_claims` and `admission`.
 //! - Foundations: `resize`, `qos`, `context`, `log_links`, `pod`, `cri`, `cni_cache`, `mounts`, `tree`, `backoff`,
 //!   `checkpoint`, `plugins`, `registries`, `error` and [`config`].
 
@@ -57,6 +57,7 @@ mod prober;
 mod qos;
 mod registries;
 mod resize;
+mod resource_claims;
 mod runtime;
 mod server;
 mod shutdown;
@@ -88,6 +89,7 @@ use crate::node::machine;
 use crate::plugins::watcher::PluginWatcher;
 use crate::pod::object_cache::ObjectCache;
 use crate::pod_workers::worker::WorkerContext;
+use crate::resource_claims::manager::ClaimManager;
 use crate::runtime::manager::RuntimeManager;
 use crate::server::listener;
 use crate::server::state::Server;
@@ -196,14 +198,15 @@ async fn serve(
         node.events.clone(),
     ));
     let devices = Arc::new(DeviceManager::load(&node.config.root_dir, &machine.boot_id));
+    let claims = ClaimManager::load(node.clone(), &machine.boot_id).map_err(io_error("load the prepared ResourceClaims"))?;
     let plugins =
-        PluginWatcher::new(&node.config.root_dir, vec![csi.handler(node.nodes.clone()), devices.clone()]);
+        PluginWatcher::new(&node.config.root_dir, vec![csi.handler(node.nodes.clone()), devices.clone(), claims.drivers.clone()]);
     let fence = fence::Fence::load(node.clone(), informers, pods.clone(), machine.boot_id.clone())
         .map_err(io_error("load the deadlines of fenced pods"))?;
     let workers = Arc::new(WorkerContext {
         fence,
         node: node.clone(),
-        runtime: RuntimeManager::new(node.clone(), csi.clone(), devices.clone()),
+        runtime: RuntimeManager::new(node.clone(), csi.clone(), devices.clone(), claims),
         admission: FitAdmission::new(node.clone(), registered, admitted.clone(), devices.clone()),
         devices,
         admitted: admitted.clone(),

@@ -59,6 +59,8 @@ pub(crate) enum Op {
     },
     /// Removes the pod's directories and, if the pod was deleted, its API object. Always the last step.
     Finish,
+    /// Has drivers undo the preparation of the pod's ResourceClaims.
+    UnprepareClaims,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,7 +183,13 @@ impl Planner<'_> {
         if !plan.ops.is_empty() {
             return plan;
         }
-        plan.ops.extend(self.sandbox_stops().chain(self.removals()));
+        plan.ops.extend(self.sandbox_stops());
+        // The final status waits for this, and needs the containers.
+        if self.sync_state.holds_claims {
+            plan.ops.push(Op::UnprepareClaims);
+            return plan;
+        }
+        plan.ops.extend(self.removals());
         plan.ops.push(Op::Finish);
         plan
     }
@@ -194,7 +202,9 @@ impl Planner<'_> {
         if plan.ops.is_empty() {
             plan.is_finished = self.observed.sandboxes.iter().all(|sandbox| !sandbox.ready);
             plan.ops.extend(self.sandbox_stops());
-            if self.pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted")) {
+            if self.sync_state.holds_claims {
+                plan.ops.push(Op::UnprepareClaims);
+            } else if self.pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted")) {
                 plan.ops.extend(self.removals());
             }
         }

@@ -1,4 +1,4 @@
-//! What CSI drivers and device plugins share: calls to their sockets, and their discovery. The upstream counterpart
+//! What all plugins of the kubelet share: calls to their sockets, and their discovery. The upstream counterpart
 //! is `pkg/kubelet/pluginmanager`.
 
 pub(crate) mod rpc;

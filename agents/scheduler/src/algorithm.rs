@@ -23,6 +23,14 @@ pub struct Unschedulable {
     pub unready: Option<String>,
 }
 
+impl Unschedulable {
+    /// Rules out every node for one reason.
+    pub(crate) fn everywhere(why: String, view: &ClusterView) -> Unschedulable {
+        let unresolvable = |name: &String| (name.clone(), vec![FilterFailure::unresolvable(why.clone())]);
+        Unschedulable { failures: view.nodes.keys().map(unresolvable).collect(), unready: Some(why) }
+    }
+}
+
 impl fmt::Display for Unschedulable {
     /// Uses upstream's format: `0/3 nodes are available: 1 node(s) were unschedulable, 2 Insufficient cpu.`
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -105,7 +113,9 @@ impl<'a> Filters<'a> {
     }
 
     fn filter(&self, node: &NodeView, is_changed: bool) -> Vec<FilterFailure> {
-        let alone = node_fit::failures(self.pod, &self.requests, node);
+        let devices = self.view.devices.as_deref();
+        let reduced = devices.map(|devices| devices.requests_on(node, self.requests.clone()));
+        let alone = node_fit::failures(self.pod, reduced.as_ref().unwrap_or(&self.requests), node);
         if !alone.is_empty() {
             return alone;
         }
@@ -117,6 +127,7 @@ impl<'a> Filters<'a> {
             })
             .or_else(|| topology_spread::failure(&others.spread, node))
             .or_else(|| others.affinity.failure(node))
+            .or_else(|| devices?.failure(node).map(FilterFailure::unresolvable))
             .into_iter()
             .collect()
     }
@@ -141,9 +152,7 @@ fn feasible_nodes_wanted(nodes: usize) -> usize {
 /// the feasible nodes. A pod is unschedulable only if no node at all fits.
 pub fn schedule(pod: &Pod, view: &ClusterView, rotation: &mut Rotation) -> Result<String, Unschedulable> {
     if let Some(why) = view.volumes.unready(pod) {
-        let unresolvable = |name: &String| (name.clone(), vec![FilterFailure::unresolvable(why.clone())]);
-        let failures = view.nodes.keys().map(unresolvable).collect();
-        return Err(Unschedulable { failures, unready: Some(why) });
+        return Err(Unschedulable::everywhere(why, view));
     }
     let filters = Filters::new(pod, view);
     let nominated = nominated_node(pod).and_then(|name| view.nodes.get_key_value(name));
@@ -165,6 +174,9 @@ pub fn schedule(pod: &Pod, view: &ClusterView, rotation: &mut Rotation) -> Resul
             rotation.last_examined.clone_from(name);
             break;
         }
+    }
+    if let Some(why) = view.devices.as_ref().and_then(|devices| devices.selector_error()) {
+        return Err(Unschedulable::everywhere(why, view));
     }
     let (names, nodes): (Vec<&String>, Vec<&NodeView>) = fitting.into_iter().unzip();
     let scores = score::scores(pod, &nodes, view);

@@ -66,7 +66,7 @@ struct CachedPod {
 pub(crate) enum Assumed {
     /// The binding is being written, or has been.
     Bound(String),
-    /// The pod is not bound yet, but its volumes are being provisioned on this node.
+    /// The pod is not bound yet, but its volumes or devices are being provisioned on this node.
     Reserved(String),
 }
 
@@ -167,6 +167,7 @@ impl SchedulerCache {
             with_affinity: self.nodes.with_affinity.clone(),
             namespaces: self.namespaces.clone(),
             volumes: VolumeView::default(),
+            devices: None,
         }
     }
 }

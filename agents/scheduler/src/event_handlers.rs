@@ -12,6 +12,7 @@ use client::{Change, ObjectKey, Workqueue};
 use parking_lot::Mutex;
 
 use crate::cache::SchedulerCache;
+use crate::devices::filter::may_need_devices;
 use crate::snapshot::{depends_on_other_pods, is_finished, is_waiting, node_name, priority};
 
 /// Delay before unschedulable pods are retried after a cluster change, which coalesces bursts of events.
@@ -103,6 +104,11 @@ impl LeaderState {
         self.retry(|pod| !claim_names(pod).is_empty());
     }
 
+    /// Handles a change to an object of `resource.k8s.io`.
+    pub(crate) fn devices_changed<K>(&mut self, _: &Change<K>) {
+        self.retry(may_need_devices);
+    }
+
     pub(crate) fn volume_changed(&mut self, change: &Change<PersistentVolume>) {
         // Binding shows up as a change to the claim, so only new volumes matter.
         if change.old.is_none() {
@@ -128,7 +134,7 @@ impl LeaderState {
 /// The pending pods to queue after a pod changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Requeue {
-    /// The pod itself, because it is new or its spec changed.
+    /// The pod itself, because it is new, its spec changed or its ResourceClaims were created.
     Itself,
     /// All unschedulable pods, because a pod finished, was deleted or shrank.
     AllWaiting,
@@ -142,7 +148,8 @@ enum Requeue {
 fn affected(change: &Change<Pod>) -> Requeue {
     let Some(pod) = &change.new else { return Requeue::AllWaiting };
     let old = change.old.as_deref();
-    if is_waiting(pod) && old.is_none_or(|old| old.spec != pod.spec) {
+    let claims = |pod: &Pod| pod.status.as_ref()?.resource_claim_statuses.clone();
+    if is_waiting(pod) && old.is_none_or(|old| old.spec != pod.spec || claims(old) != claims(pod)) {
         Requeue::Itself
     } else if is_finished(pod) || old.is_some_and(|old| shrank(old, pod)) {
         Requeue::AllWaiting

@@ -15,6 +15,7 @@
 
 pub mod algorithm;
 mod cache;
+mod devices;
 mod event_handlers;
 mod metrics;
 pub mod plugins;

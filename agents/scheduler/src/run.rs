@@ -10,6 +10,7 @@ use client::k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, Persi
 use client::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams};
 use client::kube::{self, Client, ResourceExt};
+use client::resource_claims::ClaimError;
 use client::volume_claims::{SELECTED_NODE, annotation};
 use client::{
     Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, catch_panic,
@@ -26,6 +27,9 @@ use tokio::time::Instant;
 
 use crate::algorithm::{Rotation, Unschedulable, schedule};
 use crate::cache::Assumed;
+use crate::devices::binder::{DeviceBinder, DeviceCaches};
+use crate::devices::error::DeviceError;
+use crate::devices::filter::{Readiness, may_need_devices};
 use crate::event_handlers::{LeaderState, Queue, Queued, Slot, handler};
 use crate::metrics;
 use crate::preemption::{NoPreemption, PREEMPTED, Preemption, preemption};
@@ -43,7 +47,7 @@ const UNSCHEDULABLE_RETRY: Duration = Duration::from_secs(30);
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 /// Minimum interval between identical `FailedScheduling` events for one pod.
 const EVENT_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum interval between attempts while a pod's volumes are being provisioned.
+/// Maximum interval between attempts while a pod's volumes or devices are being provisioned.
 const PROVISIONING_RETRY: Duration = Duration::from_secs(5);
 
 /// Maximum number of bindings in flight. As upstream, the next pod does not wait for the previous one's write.
@@ -65,6 +69,7 @@ struct Caches {
     pods: Informer<Pod>,
     namespaces: Informer<Namespace>,
     storage: StorageCaches,
+    devices: DeviceCaches,
     budgets: Informer<PodDisruptionBudget>,
 }
 
@@ -75,6 +80,7 @@ pub async fn run(config: SchedulerConfig) {
         pods: config.informers.of(),
         namespaces: config.informers.of(),
         storage: StorageCaches::new(&config.informers),
+        devices: DeviceCaches::new(&config.informers),
         budgets: config.informers.of(),
     };
     let slot = Slot::default();
@@ -82,6 +88,7 @@ pub async fn run(config: SchedulerConfig) {
     caches.namespaces.on_change(handler(slot.clone(), LeaderState::namespace_changed));
     caches.pods.on_change(handler(slot.clone(), LeaderState::pod_changed));
     caches.storage.requeue_on_change(&slot);
+    caches.devices.requeue_on_change(&slot);
     let (pods, lease) = (caches.pods.clone(), config.lease.clone());
     let _scrape_hook = client::metrics::before_scrape(move || {
         let is_leading = lease.borrow().is_some();
@@ -129,6 +136,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
             && caches.pods.synced_version() >= since
             && caches.namespaces.synced_version() >= since
             && caches.storage.has_reached(since)
+            && caches.devices.has_reached(since)
             && caches.budgets.synced_version() >= since
     };
     while !reached(&caches) {
@@ -142,6 +150,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     tasks.spawn(writer.run());
     let recorder = Recorder::new(client.clone(), NAME, "");
     let mut scheduler = Scheduler {
+        devices: DeviceBinder::new(caches.devices.clone(), client.clone()),
         caches,
         state,
         queue: queue.clone(),
@@ -177,6 +186,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
 }
 
 struct Scheduler {
+    devices: DeviceBinder,
     caches: Caches,
     state: Arc<Mutex<LeaderState>>,
     queue: Queue,
@@ -210,13 +220,17 @@ impl EventLimiter {
 
 impl Scheduler {
     async fn schedule_one(&mut self, queued: &Queued) {
-        let Some((pod, view)) = self.attempt(queued) else {
+        let Some((pod, mut view)) = self.attempt(queued) else {
             self.queue.forget(queued);
             return;
         };
         let started = Instant::now();
-        let selected = schedule(&pod, &view, &mut self.rotation);
-        metrics::ALGORITHM_DURATION.with([]).observe(started.elapsed().as_secs_f64());
+        let selected = if may_need_devices(&pod) {
+            let Some(selected) = self.select_with_devices(&pod, &mut view).await else { return };
+            selected
+        } else {
+            self.select(&pod, &view)
+        };
         match selected {
             Ok(node) if !view.volumes.to_bind(&pod).is_empty() => {
                 if self.choose_node(&view.volumes.to_bind(&pod), &node).await {
@@ -239,6 +253,44 @@ impl Scheduler {
                 self.queue.back_off(queued, BACKOFF);
                 self.queue.add_after(queued.clone(), UNSCHEDULABLE_RETRY);
             }
+        }
+    }
+
+    fn select(&mut self, pod: &Pod, view: &ClusterView) -> Result<String, Unschedulable> {
+        let started = Instant::now();
+        let selected = schedule(pod, view, &mut self.rotation);
+        metrics::ALGORITHM_DURATION.with([]).observe(started.elapsed().as_secs_f64());
+        selected
+    }
+
+    /// Selects a node and reserves the pod's devices there. Returns `None` while it is the turn of a controller or a
+    /// driver, whose write requeues the pod.
+    async fn select_with_devices(&mut self, pod: &Arc<Pod>, view: &mut ClusterView) -> Option<Result<String, Unschedulable>> {
+        let devices = match self.devices.view_for(pod) {
+            Ok(devices) => Arc::new(devices),
+            Err(DeviceError::Claim(ClaimError::NotCreated(_))) => return None,
+            Err(error) => return Some(Err(Unschedulable::everywhere(error.to_string(), view))),
+        };
+        view.devices = Some(devices.clone());
+        let selected = self.select(pod, view);
+        let Ok(node) = &selected else {
+            if let Err(error) = self.devices.release_obstacle(&devices).await {
+                tracing::warn!(pod = pod.name_any(), %error, "failed to deallocate a claim");
+            }
+            return Some(selected);
+        };
+        match Box::pin(self.devices.reserve(pod, &devices, &view.nodes[node])).await {
+            Ok(Readiness::Ready) => Some(selected),
+            Ok(Readiness::Waiting | Readiness::Failed) => {
+                if self.event_limiter.allow(pod, Instant::now()) {
+                    let message = format!("waiting for binding conditions for device on node {node}");
+                    self.events.normal(reference(pod), "BindingConditionsPending", message);
+                }
+                self.assume(pod, Some(Assumed::Reserved(node.clone())));
+                self.queue.add_after(Queued::of(pod), PROVISIONING_RETRY);
+                None
+            }
+            Err(error) => Some(Err(Unschedulable::everywhere(format!("failed to reserve devices: {error}"), view))),
         }
     }
 

@@ -49,6 +49,20 @@ pub struct ClusterView {
     pub namespaces: Arc<BTreeMap<String, Arc<Namespace>>>,
     /// The pod's claims and their candidate volumes.
     pub volumes: VolumeView,
+    /// `None` if the pod needs no devices.
+    pub devices: Option<Arc<dyn Devices>>,
+}
+
+/// The verdicts on the ResourceClaims of one pod.
+pub trait Devices: std::fmt::Debug + Send + Sync {
+    /// Returns the part of the pod's requests that the node's own resources must cover.
+    fn requests_on(&self, node: &NodeView, requests: Resources) -> Resources;
+    /// Returns why the pod cannot have its devices on a node.
+    fn failure(&self, node: &NodeView) -> Option<String>;
+    /// Returns the number of preferred alternatives that a feasible node lacks.
+    fn compromises(&self, node: &NodeView) -> i64;
+    /// Returns the error of a selector on any node so far. It fails the attempt, so that a mistake is noticed.
+    fn selector_error(&self) -> Option<String>;
 }
 
 /// A snapshot of the storage objects relevant to one pod.

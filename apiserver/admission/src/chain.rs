@@ -98,8 +98,8 @@ impl Admission {
     /// Charges the request to the ResourceQuotas of its namespace, or rejects it if one would be exceeded. This is
     /// the last step. Returns the updated quotas, which the caller must write in the same transaction as the
     /// object, each conditional on its resourceVersion.
-    pub fn charge(&self, request: &AdmissionRequest, quotas: &[Arc<Value>]) -> Result<Vec<Value>, ApiError> {
-        resource_quota::charge(request, quotas)
+    pub async fn charge(&self, request: &AdmissionRequest, view: &dyn View, quotas: &[Arc<Value>]) -> Result<Vec<Value>, ApiError> {
+        resource_quota::charge(request, view, quotas).await
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod cluster_addresses;
 mod default_ingress_class;
 mod default_storage_class;
 pub(crate) mod default_toleration_seconds;
+mod device_admin_access;
 mod limit_ranger;
 mod namespace_lifecycle;
 pub(crate) mod node_restriction;
@@ -40,6 +41,7 @@ pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
         Arc::new(default_ingress_class::DefaultIngressClass),
         Arc::new(storage_object_in_use_protection::StorageObjectInUseProtection),
         Arc::new(persistent_volume_claim_resize::PersistentVolumeClaimResize),
+        Arc::new(device_admin_access::DeviceAdminAccess),
         Arc::new(runtime_class::RuntimeClass),
         Arc::new(certificate_approval::CertificateApproval),
         Arc::new(certificate_signing::CertificateSigning),

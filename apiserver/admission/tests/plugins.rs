@@ -722,10 +722,10 @@ async fn custom_resource_with_a_built_in_name_is_a_plain_object() {
             json!({"metadata": {"name": "q"}, "status": {"hard": amounts("1"), "used": amounts("0")}});
         let chain = Admission::new();
         let charged =
-            chain.charge(&create, &[Arc::new(quota)]).expect("the first object is within the quota");
+            chain.charge(&create, &cluster(), &[Arc::new(quota)]).await.expect("the first object is within the quota");
         assert_eq!(charged[0]["status"]["used"], amounts("1"), "{resource}");
         let exceeded =
-            chain.charge(&create, &[Arc::new(charged[0].clone())]).expect_err("the quota is used up");
+            chain.charge(&create, &cluster(), &[Arc::new(charged[0].clone())]).await.expect_err("the quota is used up");
         assert!(exceeded.message.contains(&format!("limited: {count}=1")), "{}", exceeded.message);
     }
 }

@@ -3,6 +3,7 @@
 //! plain object. The upstream counterparts are the REST storage providers under `pkg/registry`.
 
 mod certificate_signing_request;
+mod devices;
 mod pod_binding;
 mod pod_eviction;
 mod pod_streams;
@@ -101,6 +102,9 @@ pub(crate) fn builtin() -> ResourceTable {
     for bindings in ["clusterrolebindings", "rolebindings"] {
         table.entry(auth::rbac::GROUP, bindings).policy.authorize = Some(rbac::check_binding);
     }
+    table.entry(devices::GROUP, "devicetaintrules").policy.mutate = Some(devices::stamp_rule);
+    table.entry(devices::GROUP, "resourceslices").policy.mutate = Some(devices::stamp_slice);
+    table.entry(devices::GROUP, "resourceclaims").policy.authorize = Some(devices::check_claim_status);
 
     table.entry(CORE, "namespaces").policy.is_namespace = true;
     table.entry(CORE, "componentstatuses").policy.deprecation_warning =

@@ -36,6 +36,7 @@ pub(crate) struct Declarations {
     /// The types of the fields of `variables`, if it is declared.
     pub(crate) composited: Option<BTreeMap<String, Type>>,
     pub(crate) initializers: bool,
+    pub(crate) bind_macro: bool,
 }
 
 pub(crate) struct Checker<'d> {

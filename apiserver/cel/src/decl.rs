@@ -27,6 +27,18 @@ pub(crate) struct Inner {
     /// By JSON name.
     properties: BTreeMap<String, Decl>,
     pub(crate) list_type: ListType,
+    pub(crate) form: Form,
+}
+
+/// How the JSON of a value is read, if its type does not say.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Form {
+    Plain,
+    /// A map in which every missing key has an empty map.
+    Domains,
+    /// An object whose one field names the type of the value, such as `{"version": "1.0.0"}`.
+    Attribute,
+    Quantity,
 }
 
 /// The value of `x-kubernetes-list-type`.
@@ -47,6 +59,7 @@ impl Inner {
             element: None,
             properties: BTreeMap::new(),
             list_type: ListType::Atomic,
+            form: Form::Plain,
         }
     }
 
@@ -182,6 +195,25 @@ impl Decl {
                 ("userInfo", object(&["username", "uid"], [("groups", list()), ("extra", extra)])),
                 ("dryRun", Self::of(Type::Bool)),
                 ("options", Self::dynamic()),
+            ],
+        )
+    }
+
+    /// Declares the `device` variable of selectors, with the limits of a ResourceSlice.
+    pub(crate) fn device() -> Self {
+        let leaf = |ty, form| Self(Arc::new(Inner { form, ..Inner::new(ty, 64, 1) }));
+        let map = |value: Self, form| {
+            let ty = Type::map(Type::String, value.0.ty.clone());
+            Self(Arc::new(Inner { element: Some(value), form, ..Inner::new(ty, 32, 2) }))
+        };
+        let by_domain = |value| map(map(value, Form::Plain), Form::Domains);
+        object(
+            &[],
+            [
+                ("driver", leaf(Type::String, Form::Plain)),
+                ("allowMultipleAllocations", Self::of(Type::Bool)),
+                ("attributes", by_domain(leaf(Type::Dyn, Form::Attribute))),
+                ("capacity", by_domain(leaf(Type::named("kubernetes.Quantity"), Form::Quantity))),
             ],
         )
     }

@@ -32,6 +32,7 @@ mod bindings;
 mod checker;
 mod cost;
 mod decl;
+pub mod device;
 mod estimate;
 mod interpreter;
 mod lexer;

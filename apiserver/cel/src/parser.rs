@@ -46,7 +46,7 @@ pub fn is_identifier(name: &str) -> bool {
     apimachinery::names::c_identifier(name).is_empty() && !RESERVED.contains(&name)
 }
 
-pub(crate) fn parse(source: &str) -> Parsed {
+pub(crate) fn parse(source: &str, bind_macro: bool) -> Parsed {
     let size = source.chars().count();
     if size > MAX_CODE_POINTS {
         return issue(
@@ -54,7 +54,7 @@ pub(crate) fn parse(source: &str) -> Parsed {
             format!("expression code point size exceeds limit: size: {size}, limit {MAX_CODE_POINTS}"),
         );
     }
-    let mut parser = Parser { tokens: tokenize(&source.chars().collect::<Vec<_>>())?, at: 0, nesting: 0 };
+    let mut parser = Parser { tokens: tokenize(&source.chars().collect::<Vec<_>>())?, at: 0, nesting: 0, bind_macro };
     let expr = parser.expression()?;
     if *parser.peek() == Token::End { Ok(expr) } else { parser.unexpected("<EOF>") }
 }
@@ -80,6 +80,7 @@ struct Parser {
     /// Never moves past the final [`Token::End`].
     at: usize,
     nesting: usize,
+    bind_macro: bool,
 }
 
 impl Parser {
@@ -190,6 +191,10 @@ impl Parser {
         let parenthesis = self.offset();
         if selection == Selection::Field && self.eat("(") {
             let args = self.separated(")", Self::expression)?;
+            let is_bind = name == "bind" && matches!(&operand.node, Node::Ident(name) if name == "cel");
+            if self.bind_macro && is_bind && args.len() == 3 {
+                return bind(parenthesis, args);
+            }
             return method(parenthesis, operand, &name, args);
         }
         build(offset, Node::Select(Box::new(operand), name, selection))
@@ -274,6 +279,12 @@ impl Parser {
         }
         Ok(items)
     }
+}
+
+/// Expands `cel.bind(name, value, body)` to `optional.of(value).optMap(name, body).value()`.
+fn bind(offset: usize, mut args: Vec<Expr>) -> Parsed {
+    let value = call(offset, "optional.of", false, vec![args.remove(1)])?;
+    call(offset, "value", true, vec![method(offset, value, "optMap", args)?])
 }
 
 /// Builds a method call, or a comprehension if the name and the number of arguments are a macro's.

@@ -63,9 +63,15 @@ impl Env {
         self
     }
 
+    /// Allows `cel.bind(name, value, expression)`.
+    pub(crate) fn bind_macro(mut self) -> Self {
+        self.0.bind_macro = true;
+        self
+    }
+
     /// Parses and checks an expression.
     pub fn compile(&self, source: &str) -> Result<Program, CompileError> {
-        let mut expr = parser::parse(source).map_err(|issue| CompileError::new(source, vec![issue]))?;
+        let mut expr = parser::parse(source, self.0.bind_macro).map_err(|issue| CompileError::new(source, vec![issue]))?;
         let mut checker = Checker::new(&self.0);
         interrupt::uninterrupted(|| checker.check(&mut expr));
         if !checker.issues.is_empty() {

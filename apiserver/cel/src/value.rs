@@ -13,7 +13,7 @@ use jiff::civil::DateTime;
 use resources::Quantity;
 use serde_json::Value;
 
-use crate::decl::{Decl, ListType, unescape};
+use crate::decl::{Decl, Form, ListType, unescape};
 use crate::library::authz::{Decision, Query};
 use crate::library::semver::Semver;
 use crate::library::time;
@@ -258,10 +258,18 @@ impl<'a> Map<'a> {
         }
     }
 
+    /// Like [`Map::get`], but with the default of a map that has one.
+    pub(crate) fn index(&self, key: &Val<'_>, meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
+        match (self.get(key, meter)?, self) {
+            (None, Self::Json(_, Some(decl))) if decl.0.form == Form::Domains => Val::map(BTreeMap::new(), None).map(Some),
+            (found, _) => Ok(found),
+        }
+    }
+
     /// Selects a field. In a declared object, its name is escaped and a null counts as absent.
     pub(crate) fn field(&self, name: &str, meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
         if !matches!(self, Self::Json(_, Some(decl)) if matches!(decl.0.ty, Type::Object(_))) {
-            return self.get(&Val::String(Text::Borrowed(name)), meter);
+            return self.index(&Val::String(Text::Borrowed(name)), meter);
         }
         let value = self.get(&Val::String(Text::Borrowed(&unescape(name))), meter)?;
         Ok(value.filter(|value| !matches!(value, Val::Null)))
@@ -302,7 +310,20 @@ impl<'a> Val<'a> {
     /// Reads JSON as a value of the declared type, or of the type that its syntax suggests.
     pub(crate) fn from_json(json: &'a Value, decl: Option<&Decl>, meter: &mut Meter) -> Outcome<Self> {
         let ty = decl.map_or(&Type::Dyn, |decl| &decl.0.ty);
+        let form = decl.map_or(Form::Plain, |decl| decl.0.form);
         Ok(match json {
+            Value::String(text) if form == Form::Quantity => {
+                meter.work(text.len())?;
+                Self::Quantity(Rc::new(Quantity::parse(text).map_err(failure)?))
+            }
+            Value::Object(attribute) if form == Form::Attribute => match attribute.iter().next() {
+                Some((name, Value::String(text))) if name == "version" => {
+                    let version = Semver::parse(text, false).ok_or_else(|| failure("invalid semantic version"))?;
+                    Self::Semver(Rc::new(version))
+                }
+                Some((_, value)) => Self::from_json(value, None, meter)?,
+                None => Self::Null,
+            },
             Value::Null => Self::Null,
             Value::Bool(value) => Self::Bool(*value),
             Value::Number(number) => match (number.as_i64(), number.as_f64().unwrap_or(f64::NAN), ty) {

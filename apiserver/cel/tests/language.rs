@@ -293,3 +293,25 @@ fn an_interrupt_stops_an_evaluation_and_leaves_no_verdict() {
     assert_eq!(authorizer.1.into_inner(), 1);
     assert_eq!(is_match("^interrupted$", "interrupted"), Ok(true));
 }
+
+#[test]
+fn device_selectors_see_typed_attributes_by_domain() {
+    let published = json!({
+        "attributes": {"model": {"string": "a"}, "firmware": {"version": "1.10.0"}, "pci.io/bus": {"int": 3}},
+        "capacity": {"memory": {"value": "8Gi"}},
+    });
+    let device = cel::device::Device::new("gpu.io", &published);
+    let matches = |source| device.matches(&cel::device::compile(source).unwrap(), &mut Budget::new(1000));
+    for source in [
+        "device.driver == 'gpu.io' && !device.allowMultipleAllocations && device.attributes['pci.io'].bus == 3",
+        "cel.bind(own, device.attributes['gpu.io'], own.model == 'a' && own.firmware.isGreaterThan(semver('1.9.0')))",
+        "device.capacity['gpu.io'].memory.compareTo(quantity('8192Mi')) == 0",
+        "!has(device.attributes['other.io'].model) && !('other.io' in device.attributes)",
+    ] {
+        assert_eq!(matches(source), Ok(true), "{source}");
+        assert!(cel::device::compile(source).unwrap().max_cost() < 1000, "{source}");
+    }
+    assert_eq!(matches("device.attributes['other.io'].model == 'a'").unwrap_err().to_string(), "no such key: model");
+    assert!(cel::device::compile("device.model == 'a'").is_err());
+    assert!(Env::new().compile("cel.bind(x, true, x)").is_err());
+}

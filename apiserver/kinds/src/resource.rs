@@ -3,7 +3,9 @@
 //! The upstream counterparts are `pkg/apis/resource` and `pkg/registry/resource`.
 
 mod device_class;
+mod device_taint_rule;
 mod devices;
+mod request_policy;
 mod resource_claim;
 mod resource_claim_template;
 mod resource_slice;
@@ -11,4 +13,4 @@ mod resource_slice;
 use crate::builtin_kind::BuiltinKind;
 
 pub(crate) const KINDS: &[BuiltinKind] =
-    &[device_class::KIND, resource_claim::KIND, resource_claim_template::KIND, resource_slice::KIND];
+    &[device_class::KIND, device_taint_rule::KIND, resource_claim::KIND, resource_claim_template::KIND, resource_slice::KIND];

@@ -299,6 +299,9 @@
   ports: [{name: http, port: 80, protocol: TCP}]
   endpoints: [{addresses: [10.0.0.1]}, {addresses: [10.0.0.2]}, {addresses: [10.0.0.3]}, {addresses: [10.0.0.4]}]
 - apiVersion: resource.k8s.io/v1
+  kind: DeviceTaintRule
+  spec: {deviceSelector: {pool: n1}, taint: {key: repair, value: fan, effect: NoExecute, timeAdded: "2026-01-01T00:00:00Z"}}
+- apiVersion: resource.k8s.io/v1
   kind: DeviceClass
   metadata: {name: gpu.example.com}
   spec: {selectors: [{cel: {expression: "device.driver == 'gpu.example.com'"}}]}

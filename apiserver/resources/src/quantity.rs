@@ -167,6 +167,13 @@ impl Quantity {
         Self { nanos: self.rounded(NANOS / 1000).saturating_mul(NANOS / 1000), format: self.format }
     }
 
+    /// Rounds up to `base` plus a multiple of `step`. A step that is not positive changes nothing.
+    #[must_use]
+    pub fn rounded_to_step(&self, base: &Self, step: &Self) -> Self {
+        let missing = base.nanos.saturating_sub(self.nanos).rem_euclid(step.nanos.max(1));
+        Self { nanos: self.nanos.saturating_add(missing), format: step.format }
+    }
+
     fn rounded(&self, unit: i128) -> i128 {
         self.nanos / unit + (self.nanos % unit).signum()
     }

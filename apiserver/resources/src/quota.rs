@@ -3,5 +3,6 @@
 //!
 //! Admission charges usage and the quota controller recalculates it, so both must use these functions.
 
+pub mod devices;
 pub mod scope;
 pub mod usage;

@@ -45,7 +45,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("client", &["resources"]),
     ("network", &[]),
     ("fencing", &[]),
-    ("scheduler", &["client"]),
+    ("scheduler", &["resources", "cel", "client"]),
     ("controllers", &["client", "cron", "fencing"]),
     ("problem-detector", &["client", "network"]),
     ("kubelet", &["client", "fencing", "network", "problem-detector"]),

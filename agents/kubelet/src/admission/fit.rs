@@ -13,6 +13,7 @@ use client::k8s_openapi::api::core::v1::{Node, Pod, PodSpec, PodStatus};
 use client::kube::Api;
 use client::node_fit::{self, Shortage};
 use client::pod_resources::{self, Resources};
+use client::resource_claims::is_from_claim;
 use parking_lot::Mutex;
 
 use crate::admission::{Rejection, preemption};
@@ -264,6 +265,7 @@ fn shortages(pod: &Pod, others: &[&Pod], node: &Node) -> Vec<Shortage> {
     let mut wanted = pod_resources::requests(pod);
     // Ignore extended resources that the node does not advertise, such as cluster-level ones.
     wanted.retain(|name, _| !is_extended(name) || capacity.contains_key(name));
+    wanted.retain(|name, _| !is_from_claim(pod, name));
     let mut used = Resources::new();
     for other in others {
         pod_resources::add(&mut used, &pod_resources::requests(other));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use std::{fs, io};
+use std::io;
 
 use async_trait::async_trait;
 use client::k8s_openapi::api::core::v1::{NodeStatus, Pod};
@@ -24,7 +24,8 @@ use super::pool::{Demand, Pool, demands};
 use crate::plugins::watcher::{Handler, PluginInfo};
 use crate::pod::identity::runtime_uid;
 use crate::volumes::host_path::relocate;
-use crate::{checkpoint, metrics};
+use crate::checkpoint::Checkpoint;
+use crate::metrics;
 
 /// In the root directory, which plugins do not mount.
 const CHECKPOINT_FILE: &str = "devices.json";
@@ -80,7 +81,7 @@ struct PodDevices {
 
 /// The contents of [`CHECKPOINT_FILE`].
 #[derive(Default, Deserialize, Serialize)]
-struct Checkpoint {
+struct Saved {
     boot_id: String,
     resources: Vec<String>,
     pods: BTreeMap<String, PodDevices>,
@@ -93,8 +94,7 @@ pub(crate) struct DeviceManager {
     resources: Mutex<BTreeMap<String, Resource>>,
     /// By UID.
     pods: Mutex<BTreeMap<String, PodDevices>>,
-    /// The checkpoint that this process has last written. The lock orders the writes.
-    saved: Arc<tokio::sync::Mutex<Vec<u8>>>,
+    checkpoint: Checkpoint,
     /// Notified when the Node's capacity or allocatable resources may have changed.
     pub(crate) changed: Arc<Notify>,
 }
@@ -103,14 +103,8 @@ pub(crate) struct DeviceManager {
 impl DeviceManager {
     /// Reads what an earlier process has left.
     pub(crate) fn load(root_dir: &Path, boot_id: &str) -> DeviceManager {
-        let path = root_dir.join(CHECKPOINT_FILE);
-        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let mut found: Checkpoint = read.unwrap_or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::error!(%error, ?path, "ignoring the device checkpoint; delete this node's pods that use devices");
-            }
-            Checkpoint::default()
-        });
+        let checkpoint = Checkpoint::new(root_dir.join(CHECKPOINT_FILE));
+        let mut found: Saved = checkpoint.load("delete this node's pods that use devices");
         // A reboot may renumber devices, and undoes what `Allocate` has prepared. A pod without a directory has not
         // started, and might get no worker that releases its devices.
         found.pods.retain(|uid, _| found.boot_id == boot_id && root_dir.join("pods").join(uid).exists());
@@ -121,28 +115,17 @@ impl DeviceManager {
                 found.resources.into_iter().map(|name| (name, Resource::default())).collect(),
             ),
             pods: Mutex::new(found.pods),
-            saved: Arc::default(),
+            checkpoint,
             changed: Arc::default(),
         }
     }
 
     async fn save(&self) -> io::Result<()> {
-        let mut saved = self.saved.clone().lock_owned().await;
-        let resources = self.resources.lock().keys().cloned().collect();
-        let pods = self.pods.lock().clone();
-        let bytes = serde_json::to_vec(&Checkpoint { boot_id: self.boot_id.clone(), resources, pods })?;
-        if bytes == *saved {
-            return Ok(());
-        }
-        let path = self.root_dir.join(CHECKPOINT_FILE);
-        let write = move || {
-            // After a failure, the file may have either contents.
-            saved.clear();
-            checkpoint::write(&path, &bytes)?;
-            *saved = bytes;
-            Ok(())
+        let state = || {
+            let resources = self.resources.lock().keys().cloned().collect();
+            Saved { boot_id: self.boot_id.clone(), resources, pods: self.pods.lock().clone() }
         };
-        tokio::task::spawn_blocking(write).await?
+        self.checkpoint.save(state).await
     }
 
     /// Saves a change that can wait for the next allocation if the disk fails.

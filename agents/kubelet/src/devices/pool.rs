@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::k8s_openapi::api::core::v1::Pod;
+use client::resource_claims::is_from_claim;
 use client::pod_resources::{Section, container_amounts};
 
 use crate::pod::spec::is_sidecar;
@@ -22,7 +23,7 @@ pub(super) fn demands(pod: &Pod) -> BTreeMap<String, Vec<Demand>> {
     let inits = spec.init_containers.iter().flatten().map(|init| (init, !is_sidecar(init)));
     for (container, is_temporary) in inits.chain(spec.containers.iter().map(|regular| (regular, false))) {
         for (resource, limit) in container_amounts(container, Section::Limits) {
-            if let Ok(count @ 1..) = usize::try_from(limit) {
+            if let Ok(count @ 1..) = usize::try_from(limit) && !is_from_claim(pod, &resource) {
                 all.entry(resource).or_default().push(Demand {
                     container: container.name.clone(),
                     count,

@@ -15,6 +15,8 @@ use crate::resize::Resize;
 /// In-memory state of one pod, owned by its worker and lost when the kubelet restarts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SyncState {
+    /// Whether drivers may have prepared ResourceClaims for the pod.
+    pub(crate) holds_claims: bool,
     /// Restart backoff, by container name.
     pub(crate) restart_backoff: Attempts,
     /// Pull backoff, by image.

@@ -86,6 +86,7 @@ fn summarize(plan: &Plan) -> String {
         Op::StopSandbox { id } => format!("stop-sandbox {id}"),
         Op::RemoveSandbox { id } => format!("remove-sandbox {id}"),
         Op::Finish => "finish".to_owned(),
+        Op::UnprepareClaims => "unprepare".to_owned(),
     };
     let steps = plan.ops.iter().map(op);
     let waits = plan.waiting.iter().map(|(name, waiting)| format!("{name}: {}", waiting.reason));

@@ -42,7 +42,7 @@ pub(crate) trait Handler: Send + Sync {
 enum RegistrationError {
     #[error("{}", describe(.0))]
     Registrar(#[from] Status),
-    #[error("no handler registered for plugin type {0:?}; only CSIPlugin and DevicePlugin are supported")]
+    #[error("no handler registered for plugin type {0:?}; only CSIPlugin, DevicePlugin and DRAPlugin are supported")]
     PluginType(String),
     #[error("{0}")]
     Rejected(BoxError),

@@ -216,6 +216,7 @@ impl Worker {
             self.check_eviction(&desired.pod);
             self.update_container_state(&observed);
             self.sync_probes(&desired.pod, &observed, now);
+            self.sync_state.holds_claims = !self.shared.runtime.claims.held_by(uid(&desired.pod)).is_empty();
             let termination = self.termination(&desired, now);
             let plan = plan::plan(&desired.pod, termination.as_ref(), &observed, &self.sync_state, now);
             if termination.is_some() || plan.is_finished {
@@ -551,6 +552,9 @@ impl Worker {
         });
         // Release the resources first, since the scheduler may reuse them as soon as it sees this status.
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            if self.sync_state.holds_claims {
+                return None;
+            }
             self.shared.admitted.remove(uid(&desired.pod));
             self.shared.devices.expect_release(uid(&desired.pod));
         }
@@ -642,11 +646,15 @@ impl Worker {
                 self.sync_state.stopped_sandboxes.remove(id);
                 self.step_result(pod, "RemovePodSandbox", self.node.cri.remove_sandbox(id).await)
             }
+            Op::UnprepareClaims => {
+                let unprepared = Box::pin(self.shared.runtime.claims.unprepare(uid(pod))).await;
+                self.step_result(pod, "NodeUnprepareResources", unprepared)
+            }
             Op::Finish => self.finish(desired).await,
         }
     }
 
-    fn step_result(&self, pod: &Pod, action: &str, result: Result<(), crate::cri::CriError>) -> StepResult {
+    fn step_result(&self, pod: &Pod, action: &str, result: Result<(), impl std::error::Error>) -> StepResult {
         match result {
             Ok(()) => StepResult::Progress,
             Err(error) => {

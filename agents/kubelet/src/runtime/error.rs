@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use crate::cri::CriError;
 use crate::devices::error::DeviceError;
 use crate::pod::error::ResolveError;
+use crate::resource_claims::error::PrepareError;
 use crate::volumes::error::VolumeError;
 use crate::volumes::sub_path::SubPathError;
 
@@ -60,6 +61,8 @@ pub(crate) enum ConfigError {
     Sandbox(#[from] SandboxError),
     #[error(transparent)]
     Device(#[from] DeviceError),
+    #[error(transparent)]
+    Claim(#[from] PrepareError),
     #[error(transparent)]
     Resolve(#[from] ResolveError),
     #[error(transparent)]

@@ -28,6 +28,7 @@ use crate::pod::object_cache::FetchError;
 use crate::pod::spec::find_container;
 use crate::pod::start_failure::{StartFailure, waiting};
 use crate::pod::{env_file, ephemeral};
+use crate::resource_claims::manager::ClaimManager;
 use crate::prober::handler::Action;
 use crate::qos::{CgroupLimits, container_resources, pod_limits};
 use crate::resize::{Resize, check_memory_decrease};
@@ -57,6 +58,7 @@ pub(crate) struct RuntimeManager {
     node: Arc<NodeContext>,
     pub(crate) volumes: Arc<VolumeManager>,
     devices: Arc<DeviceManager>,
+    pub(crate) claims: ClaimManager,
     puller: ImagePuller,
     pub(crate) limiter: StartLimiter,
 }
@@ -66,6 +68,7 @@ impl RuntimeManager {
         node: Arc<NodeContext>,
         csi: Arc<CsiVolumes>,
         devices: Arc<DeviceManager>,
+        claims: ClaimManager,
     ) -> RuntimeManager {
         RuntimeManager {
             volumes: Arc::new(VolumeManager::new(
@@ -75,6 +78,7 @@ impl RuntimeManager {
                 node.config.token_key.clone(),
             )),
             devices,
+            claims,
             puller: ImagePuller::new(node.clone()),
             // Starting containers is mostly CPU-bound.
             limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
@@ -115,6 +119,10 @@ impl RuntimeManager {
             self.node.events.warning(identity.reference(None), "FailedMount", error.to_string());
         };
         self.volumes.set_up_external(pod).await.map_err(&unmounted)?;
+        self.claims.prepare(pod).await.map_err(|error| {
+            let message = format!("Failed to prepare dynamic resources: {error}");
+            self.node.events.warning(identity.reference(None), "FailedPrepareDynamicResources", message);
+        })?;
         // Set up the other volumes only when the pod is next in line, which spreads their API requests over a burst.
         let next = self.limiter.next_sandbox().await;
         self.volumes.set_up(&self.content(pod, &[], true, now)).await.map_err(&unmounted)?;
@@ -454,6 +462,7 @@ impl RuntimeManager {
             }
         }
         let mut environment = env::environment(pod, spec, &given)?;
+        let cdi_devices = self.claims.cdi_devices(pod, spec).await?;
         let device_options = self.devices.prepare(pod, &spec.name).await?;
         device_options.extend_environment(&mut environment);
         let (mounts, sub_paths) = self.mounts(pod, spec, ips, attempt, &environment, &locations).await?;
@@ -470,6 +479,7 @@ impl RuntimeManager {
             config: &self.node.config,
         };
         let mut config = cri_config::container(pod, spec, inputs)?;
+        config.cdi_devices = cdi_devices;
         device_options.apply(&mut config, &self.node.config.root_dir);
         Ok((config, sub_paths))
     }

@@ -11,6 +11,7 @@ const TAINTS_WEIGHT: i64 = 3;
 const NODE_AFFINITY_WEIGHT: i64 = 2;
 const POD_AFFINITY_WEIGHT: i64 = 2;
 const SPREAD_WEIGHT: i64 = 2;
+const DEVICES_WEIGHT: i64 = 2;
 
 /// Returns the score of each of `nodes`; higher is better.
 pub fn scores(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<i64> {
@@ -26,6 +27,7 @@ pub fn scores(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<i64> {
         (NODE_AFFINITY_WEIGHT, scaled(raw(&|node| preferred_nodes(pod, node)))),
         (POD_AFFINITY_WEIGHT, scaled(raw(&|node| inter_pod_affinity::sum_for_node(node, &near)))),
         (SPREAD_WEIGHT, reversed(raw(&|node| topology_spread::crowding(pod, &soft, node)))),
+        (DEVICES_WEIGHT, scaled(raw(&|node| view.devices.as_ref().map_or(0, |devices| -devices.compromises(node))))),
     ];
     (0..nodes.len()).map(|i| parts.iter().map(|(weight, part)| weight * part[i]).sum()).collect()
 }

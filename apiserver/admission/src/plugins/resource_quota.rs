@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use apimachinery::{ApiError, GroupResource, object};
 use async_trait::async_trait;
-use jiff::Timestamp;
 use resources::ResourceList;
 use resources::json::{JsonPodSpec, resource_list};
 use resources::list::Amount;
+use resources::quota::devices;
 use resources::quota::usage::{missing_requirements, tracks};
 use serde_json::{Value, json};
 
@@ -84,7 +84,7 @@ pub(crate) fn applies_to(request: &AdmissionRequest) -> bool {
 
 /// Charges an otherwise admitted request to the quotas of its namespace. Returns the updated quotas, each
 /// with the resourceVersion at which it was read.
-pub(crate) fn charge(request: &AdmissionRequest, quotas: &[Arc<Value>]) -> Result<Vec<Value>, ApiError> {
+pub(crate) async fn charge(request: &AdmissionRequest, view: &dyn View, quotas: &[Arc<Value>]) -> Result<Vec<Value>, ApiError> {
     let Some(object) = request.object.as_ref().filter(|_| applies_to(request)) else { return Ok(Vec::new()) };
     let resource = request.group_resource();
     let qualified = resource.to_string();
@@ -118,7 +118,7 @@ pub(crate) fn charge(request: &AdmissionRequest, quotas: &[Arc<Value>]) -> Resul
     if matching.is_empty() {
         return Ok(Vec::new());
     }
-    let usage = evaluator::usage(&resource, object, request.now);
+    let usage = evaluator::usage(&resource, object, request, view).await?;
     let negative: Vec<&str> =
         usage.iter().filter(|(_, amount)| amount.is_negative()).map(|(name, _)| name.as_str()).collect();
     if !negative.is_empty() {
@@ -131,7 +131,7 @@ pub(crate) fn charge(request: &AdmissionRequest, quotas: &[Arc<Value>]) -> Resul
         // The old object's usage is already charged if it matched the quota's scopes.
         let old_usage = match before {
             Some(old) if evaluator::matches_scopes(quota, &resource, old) => {
-                evaluator::usage(&resource, old, request.now)
+                evaluator::usage(&resource, old, request, view).await?
             }
             _ => ResourceList::new(),
         };
@@ -202,11 +202,10 @@ async fn correct_stale_usage(request: &mut AdmissionRequest, view: &dyn View) ->
         claimed.into_iter().filter(|(name, amount)| decreases(name, *amount)).collect();
     let mut corrected = ResourceList::new();
     for (resource, names) in by_resource(lowered.keys()) {
-        let actual = measure(quota, &resource, view, &request.namespace, request.now).await?;
-        let counted = names.into_iter().filter_map(|name| Some((name, *actual.get(name)?)));
-        corrected
-            .extend(counted.filter(|(name, actual)| *actual > lowered[*name]).map(|(n, r)| (n.clone(), r)));
+        let actual = measure(quota, &resource, view, request).await?;
+        corrected.accumulate(&actual.into_iter().filter(|(name, _)| names.contains(&name)).collect());
     }
+    corrected.retain(|name, actual| *actual > lowered[name]);
     if let Some(quota) = request.object.as_mut() {
         for (name, actual) in corrected {
             quota["status"]["used"][name] = json!(actual.to_string());
@@ -215,16 +214,18 @@ async fn correct_stale_usage(request: &mut AdmissionRequest, view: &dyn View) ->
     Ok(())
 }
 
-/// Groups quota resource names by the API resource whose objects contribute to them.
+/// Groups quota resource names by the API resources whose objects contribute to them.
 fn by_resource<'a>(names: impl Iterator<Item = &'a String>) -> BTreeMap<GroupResource, Vec<&'a String>> {
-    let special = ["pods", "services", "persistentvolumeclaims"].map(|name| GroupResource::new("", name));
+    let special = ["pods", "services", "persistentvolumeclaims", devices::CLAIMS];
     let mut found: BTreeMap<GroupResource, Vec<&String>> = BTreeMap::new();
     for name in names {
-        let counted = match name.strip_prefix("count/") {
-            Some(counted) => Some(GroupResource::parse(counted)),
-            None => special.iter().find(|resource| tracks(&resource.resource, name)).cloned(),
-        };
-        found.entry(counted.unwrap_or_else(|| GroupResource::new("", name))).or_default().push(name);
+        let mut resources: Vec<&str> = special.into_iter().filter(|resource| tracks(resource, name)).collect();
+        if resources.is_empty() {
+            resources.push(name.strip_prefix("count/").unwrap_or(name));
+        }
+        for resource in resources {
+            found.entry(GroupResource::parse(resource)).or_default().push(name);
+        }
     }
     found
 }
@@ -234,13 +235,12 @@ async fn measure(
     quota: &Value,
     resource: &GroupResource,
     view: &dyn View,
-    namespace: &str,
-    now: Timestamp,
+    request: &AdmissionRequest,
 ) -> Result<ResourceList, ApiError> {
     let mut total = ResourceList::new();
-    for object in view.list(&resource.group, &resource.resource, namespace).await? {
+    for object in view.list(&resource.group, &resource.resource, &request.namespace).await? {
         if evaluator::matches_scopes(quota, resource, &object) {
-            total.accumulate(&evaluator::usage(resource, &object, now));
+            total.accumulate(&evaluator::usage(resource, &object, request, view).await?);
         }
     }
     Ok(total)

@@ -216,7 +216,7 @@ impl<'a> RequestAdmission<'a> {
         server
             .with_decisions(|authorizer, decide| {
                 server.admission.authorize(request, decide)?;
-                policy.authorize.map_or(Ok(()), |hook| hook(authorizer, decide, &call.user, object, old))
+                policy.authorize.map_or(Ok(()), |hook| hook(authorizer, decide, call, object, old))
             })
             .await
     }
@@ -242,9 +242,10 @@ impl RequestAdmission<'_> {
             return Ok(());
         }
         let lock = if self.dry_run { None } else { server.quota_locks.acquire(&request.namespace).await };
-        let charged = match server.admission.charge(request, &quotas(ReadAt::Any).await?) {
+        let view = ServerView(server);
+        let charged = match server.admission.charge(request, &view, &quotas(ReadAt::Any).await?).await {
             Ok(charged) => charged,
-            Err(_) => server.admission.charge(request, &quotas(ReadAt::Newest).await?)?,
+            Err(_) => server.admission.charge(request, &view, &quotas(ReadAt::Newest).await?).await?,
         };
         if !charged.is_empty() {
             let resource = GroupResource::new(QUOTAS.0, QUOTAS.1);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use admission::Operation;
 use apimachinery::{ApiError, object};
-use auth::{Attributes, Authorizer, ResourceTarget, Target, UserInfo};
+use auth::{Attributes, Authorizer, ResourceTarget, Target};
 use kinds::Kind;
 use registry::{ReadAt, RequestContext};
 use serde_json::Value;
@@ -19,7 +19,7 @@ pub(crate) type MutateHook = fn(&ApiCall, Operation, &mut Value, Option<&Value>)
 
 /// Checks that the user may write the new object. The last argument is the old object, if any.
 pub(crate) type AuthorizeHook =
-    fn(&Authorizer, &Decide<'_>, &UserInfo, &Value, Option<&Value>) -> Result<(), ApiError>;
+    fn(&Authorizer, &Decide<'_>, &ApiCall, &Value, Option<&Value>) -> Result<(), ApiError>;
 
 /// Per-resource settings of the generic handlers. The default describes a plain object.
 #[derive(Default)]

@@ -2,29 +2,30 @@
 //! counterparts are the `policybased` packages under `pkg/registry/rbac`.
 
 use apimachinery::ApiError;
-use auth::{Authorizer, UserInfo, rbac};
+use auth::{Authorizer, rbac};
 use serde_json::Value;
 
 use crate::authorizer::Decide;
+use crate::request::call::ApiCall;
 
 /// Checks a write of a Role or ClusterRole.
 pub(super) fn check_role(
     authorizer: &Authorizer,
     decide: &Decide<'_>,
-    user: &UserInfo,
+    call: &ApiCall,
     role: &Value,
     old: Option<&Value>,
 ) -> Result<(), ApiError> {
-    rbac::check_role(&authorizer.rbac, decide, user, role, old)
+    rbac::check_role(&authorizer.rbac, decide, &call.user, role, old)
 }
 
 /// Checks a write of a RoleBinding or ClusterRoleBinding.
 pub(super) fn check_binding(
     authorizer: &Authorizer,
     decide: &Decide<'_>,
-    user: &UserInfo,
+    call: &ApiCall,
     binding: &Value,
     old: Option<&Value>,
 ) -> Result<(), ApiError> {
-    rbac::check_binding(&authorizer.rbac, decide, user, binding, old)
+    rbac::check_binding(&authorizer.rbac, decide, &call.user, binding, old)
 }

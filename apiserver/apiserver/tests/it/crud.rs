@@ -374,20 +374,21 @@ async fn pod_subresources_cannot_set_labels_or_the_mirror_annotation() {
 #[tokio::test]
 async fn every_write_of_a_kind_that_is_not_enforced_gets_a_warning() {
     let api = Api::start().await;
-    let classes = "/apis/resource.k8s.io/v1/deviceclasses";
-    let path = format!("{classes}/gpu");
-    let class = json!({
-        "apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass", "metadata": {"name": "gpu"}, "spec": {},
+    let ranges = "/apis/networking.k8s.io/v1/servicecidrs";
+    let path = format!("{ranges}/more");
+    let range = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "more"},
+        "spec": {"cidrs": ["10.200.0.0/24"]},
     });
     let writes = [
-        api.post(&format!("{classes}?dryRun=All"), &class).await,
-        api.post(classes, &class).await,
-        api.put(&path, &class).await,
+        api.post(&format!("{ranges}?dryRun=All"), &range).await,
+        api.post(ranges, &range).await,
+        api.put(&path, &range).await,
         api.patch(&path, "application/merge-patch+json", &json!({})).await,
-        api.patch(&format!("{path}?fieldManager=t"), "application/apply-patch+yaml", &class).await,
+        api.patch(&format!("{path}?fieldManager=t"), "application/apply-patch+yaml", &range).await,
     ];
-    let expected = "299 - \"DeviceClass is stored but not enforced by this cluster: dynamic resource allocation is not \
-         implemented\"";
+    let expected = "299 - \"ServiceCIDR is stored but not enforced by this cluster: cluster IPs are allocated only from \
+         the masters' service range\"";
     for reply in writes {
         assert_eq!(
             reply.headers.get_all("warning").iter().collect::<Vec<_>>(),

@@ -30,7 +30,8 @@ const TOKEN_SECRET: &str = "kubernetes.io/service-account-token";
 
 const EXTRA_POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 const EXTRA_POD_UID: &str = "authentication.kubernetes.io/pod-uid";
-const EXTRA_NODE_NAME: &str = "authentication.kubernetes.io/node-name";
+/// The extra attribute that names the node of the pod to which a token is bound.
+pub const EXTRA_NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 const EXTRA_NODE_UID: &str = "authentication.kubernetes.io/node-uid";
 const EXTRA_CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 

@@ -363,6 +363,7 @@ struct StoredPod<'a> {
 #[serde(rename_all = "camelCase")]
 struct StoredStatus {
     resource_claim_statuses: Option<Value>,
+    extended_resource_claim_status: Option<Value>,
 }
 
 /// Returns whether two stored versions of a pod are equivalent for the graph.
@@ -435,6 +436,7 @@ fn references(namespace: &str, pod: &Value) -> HashSet<(Kind, String, String)> {
     for claim in items(&spec["resourceClaims"]) {
         add(Kind::ResourceClaim, &claim["resourceClaimName"]);
     }
+    add(Kind::ResourceClaim, &pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"]);
     for claim in items(&pod["status"]["resourceClaimStatuses"]) {
         add(Kind::ResourceClaim, &claim["resourceClaimName"]);
     }

@@ -48,7 +48,7 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
 
 fn index<'a>(container: &Val<'a>, key: &Val<'a>, meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
     match container {
-        Val::Map(map) => map.get(key, meter),
+        Val::Map(map) => map.index(key, meter),
         Val::List(list) => {
             let Key::Number(position) = Key::of(key)? else { return Err(no_overload()) };
             let position = usize::try_from(position).ok().filter(|position| *position < list.len());

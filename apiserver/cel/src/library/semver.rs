@@ -13,7 +13,7 @@ pub(crate) struct Semver {
 
 impl Semver {
     /// Parses a version. `normalize` also accepts a `v` prefix, leading zeros, and a missing minor or patch number.
-    fn parse(text: &str, normalize: bool) -> Option<Self> {
+    pub(crate) fn parse(text: &str, normalize: bool) -> Option<Self> {
         let text = text.strip_prefix('v').filter(|_| normalize).unwrap_or(text);
         let (rest, build) = text.split_once('+').map_or((text, None), |(rest, build)| (rest, Some(build)));
         let (core, pre_release) = rest.split_once('-').map_or((rest, None), |(core, pre)| (core, Some(pre)));

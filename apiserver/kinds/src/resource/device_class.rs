@@ -13,7 +13,7 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<DeviceClass>(|kind| {
-    kind.not_enforced("dynamic resource allocation is not implemented")
+    kind
         .generation(true)
         .strategy(DeviceClassStrategy)
 });
@@ -21,9 +21,11 @@ pub(super) const KIND: BuiltinKind = BuiltinKind::new::<DeviceClass>(|kind| {
 struct DeviceClassStrategy;
 
 impl Strategy for DeviceClassStrategy {
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
-        validate_selectors(&spec.get("selectors"), errors);
+        if old.is_none_or(|old| old.get2("spec", "selectors").value != spec.get("selectors").value) {
+            validate_selectors(&spec.get("selectors"), errors);
+        }
         for configuration in bounded(&spec.get("config"), ITEMS_MAX, errors) {
             validate_configuration(&configuration, errors);
         }
@@ -31,6 +33,10 @@ impl Strategy for DeviceClassStrategy {
         if !name.is_absent() && !is_extended(name.text()) {
             name.invalid(errors, "must be a valid extended resource name");
         }
+    }
+
+    fn validation_is_expensive(&self) -> bool {
+        true
     }
 
     fn columns(&self) -> Vec<Column> {

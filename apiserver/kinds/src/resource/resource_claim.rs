@@ -5,14 +5,17 @@
 use std::collections::BTreeSet;
 
 use apimachinery::{FieldError, FieldErrors, names};
+use ipnet::IpNet;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use serde_json::{Value, json};
 
 use crate::builtin_kind::BuiltinKind;
+use crate::core::pod::scheduling::validate_node_selector;
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, field, set_if_zero};
+use crate::generic::conditions::validate_conditions;
+use crate::json::{Fields, field, list, set_if_zero, text};
 use crate::resource::devices::{
-    ITEMS_MAX, TAINT_EFFECTS, attribute_name, bounded, unique, validate_configuration, validate_pool_name,
+    CONDITIONS_MAX, distinct, validate_binding_conditions, validate_driver_data, ITEMS_MAX, TAINT_EFFECTS, attribute_name, bounded, unique, validate_configuration, validate_pool_name,
     validate_selectors,
 };
 use crate::storage::names::validate_driver_name;
@@ -21,9 +24,12 @@ use crate::table::{Column, Row};
 
 const ALTERNATIVES_MAX: usize = 8;
 const CONSUMERS_MAX: usize = 256;
+const INTERFACE_NAME_BYTES_MAX: usize = 256;
+const HARDWARE_ADDRESS_BYTES_MAX: usize = 128;
+const ADDRESSES_MAX: usize = 16;
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceClaim>(|kind| {
-    kind.not_enforced("dynamic resource allocation is not implemented").strategy(ResourceClaimStrategy)
+    kind.strategy(ResourceClaimStrategy)
 });
 
 struct ResourceClaimStrategy;
@@ -40,6 +46,16 @@ impl Strategy for ResourceClaimStrategy {
         }
     }
 
+    fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
+        // What drivers have reported ends with the allocation, and whoever deallocates need not know about it.
+        if old.pointer("/status/allocation").is_some()
+            && let Some(Value::Object(status)) = new.get_mut("status")
+            && status.get("allocation").is_none_or(Value::is_null)
+        {
+            status.remove("devices");
+        }
+    }
+
     fn validate_status_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         let (consumers, allocation) = (new.get2("status", "reservedFor"), new.get2("status", "allocation"));
         for consumer in unique(&consumers, CONSUMERS_MAX, "uid", errors) {
@@ -47,6 +63,13 @@ impl Strategy for ResourceClaimStrategy {
                 consumer.get(name).require(errors);
             }
         }
+        let earlier = list(old.value, &["status", "reservedFor"]);
+        if !new.get2("metadata", "deletionTimestamp").is_absent()
+            && consumers.items().iter().any(|consumer| !earlier.contains(consumer.value))
+        {
+            consumers.forbidden(errors, "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set");
+        }
+        validate_device_statuses(&new.get("status"), errors);
         if allocation.is_absent() {
             if !consumers.is_empty() {
                 consumers.forbidden(errors, "may not be specified when `allocated` is not set");
@@ -54,18 +77,16 @@ impl Strategy for ResourceClaimStrategy {
         } else if !old.get2("status", "allocation").is_absent() {
             allocation.require_unchanged(&old.get2("status", "allocation"), errors);
         } else {
-            let requests = request_names(&new.get2("spec", "devices"));
-            for result in bounded(&allocation.get2("devices", "results"), ITEMS_MAX, errors) {
-                validate_request_reference(&result.get("request"), &requests, errors);
-                validate_driver_name(&result.get("driver"), errors);
-                validate_pool_name(&result.get("pool"), errors);
-                result.get("device").valid_name(errors, names::dns1123_label);
-            }
+            validate_allocation(&allocation, &request_names(&new.get2("spec", "devices")), errors);
         }
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         new.get("spec").require_unchanged(&old.get("spec"), errors);
+    }
+
+    fn validation_is_expensive(&self) -> bool {
+        true
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -85,6 +106,67 @@ impl Strategy for ResourceClaimStrategy {
     }
 }
 
+fn validate_allocation(allocation: &FieldRef<'_>, requests: &BTreeSet<String>, errors: &mut FieldErrors) {
+    for result in bounded(&allocation.get2("devices", "results"), ITEMS_MAX, errors) {
+        validate_request_reference(&result.get("request"), requests, errors);
+        validate_driver_name(&result.get("driver"), errors);
+        validate_pool_name(&result.get("pool"), errors);
+        result.get("device").valid_name(errors, names::dns1123_label);
+        validate_binding_conditions(&result, errors);
+        validate_tolerations(&result, errors);
+        let share = result.get("shareID");
+        let is_uuid = share.text().split('-').map(str::len).eq([8, 4, 4, 4, 12])
+            && share.text().chars().all(|c| matches!(c, '-' | '0'..='9' | 'a'..='f'));
+        if !share.is_absent() && !is_uuid {
+            share.invalid(errors, "must be a lowercase UUID in 8-4-4-4-12 format");
+        }
+    }
+    // Those of the classes, and those of the claim.
+    for configuration in bounded(&allocation.get2("devices", "config"), 2 * ITEMS_MAX, errors) {
+        configuration.get("source").require_one_of(errors, &["FromClaim", "FromClass"]);
+        for reference in distinct(&configuration.get("requests"), ITEMS_MAX, errors) {
+            validate_request_reference(&reference, requests, errors);
+        }
+        validate_configuration(&configuration, errors);
+    }
+    if !allocation.get("nodeSelector").is_absent() {
+        validate_node_selector(&allocation.get("nodeSelector"), errors);
+    }
+}
+
+/// Validates what drivers report about the allocated devices.
+fn validate_device_statuses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
+    let id_of = |device: &Value| {
+        let parts = ["driver", "pool", "device", "shareID"].map(|name| text(device, &[name]));
+        parts.join("/").trim_end_matches('/').to_owned()
+    };
+    let allocated: BTreeSet<String> = list(status.value, &["allocation", "devices", "results"]).iter().map(id_of).collect();
+    let mut seen = BTreeSet::new();
+    for device in status.get("devices").items() {
+        let id = id_of(device.value);
+        if !allocated.contains(&id) {
+            errors.push(FieldError::invalid(&device.path, id, "must be an allocated device in the claim"));
+        } else if !seen.insert(id.clone()) {
+            errors.push(FieldError::duplicate(&device.path, id));
+        }
+        device.get("conditions").at_most(errors, CONDITIONS_MAX);
+        validate_conditions(&device.get("conditions"), errors);
+        if !device.get("data").is_absent() {
+            validate_driver_data(&device.get("data"), errors);
+        }
+        let network = device.get("networkData");
+        network.get("interfaceName").at_most_bytes(errors, INTERFACE_NAME_BYTES_MAX);
+        network.get("hardwareAddress").at_most_bytes(errors, HARDWARE_ADDRESS_BYTES_MAX);
+        for address in distinct(&network.get("ips"), ADDRESSES_MAX, errors) {
+            match address.text().parse::<IpNet>().map(|parsed| parsed.to_string()) {
+                Ok(canonical) if canonical == address.text() => {}
+                Ok(canonical) => address.invalid(errors, &format!("must be in canonical form ({canonical:?})")),
+                Err(_) => address.invalid(errors, "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)"),
+            }
+        }
+    }
+}
+
 /// Defaults a device request to exactly one device.
 pub(crate) fn set_device_request_defaults(type_name: &str, fields: &mut Fields) {
     if matches!(type_name, "ExactDeviceRequest" | "DeviceSubRequest") {
@@ -99,7 +181,7 @@ pub(crate) fn set_device_request_defaults(type_name: &str, fields: &mut Fields) 
 pub(crate) fn validate_device_claim(devices: &FieldRef<'_>, errors: &mut FieldErrors) {
     let requests = request_names(devices);
     let validate_references = |owner: &FieldRef<'_>, errors: &mut FieldErrors| {
-        for reference in bounded(&owner.get("requests"), ITEMS_MAX, errors) {
+        for reference in distinct(&owner.get("requests"), ITEMS_MAX, errors) {
             validate_request_reference(&reference, &requests, errors);
         }
     };
@@ -171,10 +253,8 @@ fn validate_request_reference(
     }
 }
 
-fn validate_device_request(request: &FieldRef<'_>, errors: &mut FieldErrors) {
-    request.get("deviceClassName").require_name(errors, names::dns1123_subdomain);
-    validate_selectors(&request.get("selectors"), errors);
-    for toleration in request.get("tolerations").items() {
+fn validate_tolerations(owner: &FieldRef<'_>, errors: &mut FieldErrors) {
+    for toleration in owner.get("tolerations").items() {
         let (operator, value) = (toleration.get("operator"), toleration.get("value"));
         toleration.get("key").check_name(errors, names::qualified_name);
         operator.one_of(errors, &["Equal", "Exists"]);
@@ -184,6 +264,12 @@ fn validate_device_request(request: &FieldRef<'_>, errors: &mut FieldErrors) {
         value.check_name(errors, names::label_value);
         toleration.get("effect").one_of(errors, TAINT_EFFECTS);
     }
+}
+
+fn validate_device_request(request: &FieldRef<'_>, errors: &mut FieldErrors) {
+    request.get("deviceClassName").require_name(errors, names::dns1123_subdomain);
+    validate_selectors(&request.get("selectors"), errors);
+    validate_tolerations(request, errors);
     request.get("allocationMode").one_of(errors, &["All", "ExactCount"]);
     let count = request.get("count");
     let requested = count.int().unwrap_or(0);

@@ -15,7 +15,7 @@ use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceClaimTemplate>(|kind| {
-    kind.not_enforced("dynamic resource allocation is not implemented")
+    kind
         .strategy(ResourceClaimTemplateStrategy)
 });
 
@@ -38,6 +38,10 @@ impl Strategy for ResourceClaimTemplateStrategy {
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
         new.get("spec").require_unchanged(&old.get("spec"), errors);
+    }
+
+    fn validation_is_expensive(&self) -> bool {
+        true
     }
 
     fn columns(&self) -> Vec<Column> {

@@ -9,22 +9,27 @@ use crate::builtin_kind::BuiltinKind;
 use crate::core::pod::scheduling::validate_node_selector;
 use crate::field_ref::FieldRef;
 use crate::resource::devices::{
-    ITEMS_MAX, TAINT_EFFECTS, attribute_name, bounded, unique, validate_pool_name,
+    ITEMS_MAX, attribute_name, bounded, unique, validate_binding_conditions, validate_pool_name, validate_taint,
 };
+use crate::resource::request_policy::validate_request_policy;
 use crate::selectable_field::SelectableField;
 use crate::storage::names::validate_driver_name;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
 const DEVICES_MAX: usize = 128;
+/// The limit if any device has taints or consumes counters.
+const LARGE_DEVICES_MAX: usize = 64;
+const COUNTER_SETS_MAX: usize = 8;
+const CONSUMED_SETS_MAX: usize = 2;
 const TAINTS_MAX: usize = 16;
 const ATTRIBUTE_BYTES_MAX: usize = 64;
 const NODE_SELECTIONS: [&str; 3] = ["nodeName", "nodeSelector", "allNodes"];
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceSlice>(|kind| {
-    kind.not_enforced("dynamic resource allocation is not implemented")
+    kind
         .generation(true)
-        .selectable_fields([SelectableField::new("spec.nodeName"), SelectableField::new("spec.driver")])
+        .selectable_fields(["spec.nodeName", "spec.driver", "spec.pool.name"].map(SelectableField::new))
         .strategy(ResourceSliceStrategy)
 });
 
@@ -58,7 +63,11 @@ impl Strategy for ResourceSliceStrategy {
                 "only one of `sharedCounters` or `devices` is allowed",
             ));
         }
-        for device in unique(&spec.get("devices"), DEVICES_MAX, "name", errors) {
+        validate_counter_sets(&spec.get("sharedCounters"), COUNTER_SETS_MAX, "name", errors);
+        let devices = spec.get("devices");
+        let is_large = |device: &FieldRef<'_>| !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty();
+        let max = if devices.items().iter().any(is_large) { LARGE_DEVICES_MAX } else { DEVICES_MAX };
+        for device in unique(&devices, max, "name", errors) {
             validate_device(&device, errors);
             if spec.get("perDeviceNodeSelection").is_true() {
                 validate_node_selection(&device, &NODE_SELECTIONS, errors);
@@ -75,6 +84,14 @@ impl Strategy for ResourceSliceStrategy {
         after.get("driver").require_unchanged(&before.get("driver"), errors);
         after.get2("pool", "name").require_unchanged(&before.get2("pool", "name"), errors);
         after.get("nodeName").require_unchanged(&before.get("nodeName"), errors);
+    }
+
+    fn warnings(&self, new: &Value, _old: Option<&Value>) -> Vec<String> {
+        let driver = FieldRef::root(new).get2("spec", "driver").text();
+        if driver == driver.to_lowercase() {
+            return Vec::new();
+        }
+        vec![format!("spec.driver: driver names should be lowercase; {driver:?} contains uppercase characters")]
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -140,13 +157,37 @@ fn validate_device(device: &FieldRef<'_>, errors: &mut FieldErrors) {
         if attribute.len() != 1 {
             attribute.invalid(errors, "exactly one value must be specified");
         }
+        let version = attribute.get("version");
+        if !version.is_absent() && !cel::device::is_version(version.text()) {
+            version.invalid(errors, "must be a string compatible with semver.org spec 2.0.0");
+        }
         for name in ["string", "version"] {
             attribute.get(name).at_most_bytes(errors, ATTRIBUTE_BYTES_MAX);
         }
     }
     for taint in bounded(&device.get("taints"), TAINTS_MAX, errors) {
-        taint.get("key").valid_name(errors, names::qualified_name);
-        taint.get("value").check_name(errors, names::label_value);
-        taint.get("effect").require_one_of(errors, TAINT_EFFECTS);
+        validate_taint(&taint, errors);
+    }
+    for (_, capacity) in &capacity {
+        if device.get("allowMultipleAllocations").is_true() {
+            validate_request_policy(capacity, errors);
+        } else if !capacity.get("requestPolicy").is_absent() {
+            capacity.get("requestPolicy").forbidden(errors, "allowMultipleAllocations must be true");
+        }
+    }
+    validate_counter_sets(&device.get("consumesCounters"), CONSUMED_SETS_MAX, "counterSet", errors);
+    validate_binding_conditions(device, errors);
+}
+
+/// Validates the counters that a pool has or a device consumes. The field `key` names each set.
+fn validate_counter_sets(sets: &FieldRef<'_>, max: usize, key: &str, errors: &mut FieldErrors) {
+    for set in unique(sets, max, key, errors) {
+        set.get(key).require_name(errors, names::dns1123_label);
+        let counters = set.get("counters");
+        counters.require(errors);
+        counters.at_most(errors, ITEMS_MAX);
+        for (name, _) in counters.entries() {
+            errors.push_invalid(&counters.path, name, names::dns1123_label(name));
+        }
     }
 }

@@ -3,6 +3,7 @@
 use crate::list::ResourceList;
 use crate::pod;
 use crate::quantity::{Quantity, QuantityFormat};
+use crate::quota::devices;
 use crate::view::{ClaimView, PodSpecView, PodView, RequirementsView, Section, ServiceView};
 
 const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
@@ -106,6 +107,9 @@ pub fn tracks(resource: &str, name: &str) -> bool {
             let name = name.split_once(STORAGE_CLASS_INFIX).map_or(name, |(_, name)| name);
             matches!(name, "persistentvolumeclaims" | "requests.storage")
         }
+        devices::CLAIMS => {
+            name.ends_with(devices::CLASS_SUFFIX) || name.strip_prefix("requests.").is_some_and(is_extended)
+        }
         _ => name == resource && LEGACY_COUNTS.contains(&name),
     }
 }
@@ -141,9 +145,11 @@ fn has_bare_name(name: &str) -> bool {
     COMPUTE_RESOURCES.contains(&name) || name.starts_with("hugepages-")
 }
 
-/// Returns whether a resource is an extended resource: one with a domain outside `kubernetes.io`.
+/// Returns whether a resource is an extended resource: one with a domain outside `kubernetes.io`, or that of a
+/// DeviceClass.
 fn is_extended(name: &str) -> bool {
-    name.contains('/') && !name.contains("kubernetes.io/") && !name.starts_with("requests.")
+    name.starts_with(devices::CLASS_RESOURCE_PREFIX)
+        || (name.contains('/') && !name.contains("kubernetes.io/") && !name.starts_with("requests."))
 }
 
 fn count(number: usize) -> Quantity {

@@ -132,7 +132,8 @@ pub(super) const CONTROLLERS: &[Role] = &[
         &[
             "delete,get,list,watch | core | pods",
             "patch,update | core | pods/status",
-            "R | resource.k8s.io | deviceclasses,resourceclaims,resourceslices",
+            "R | resource.k8s.io | deviceclasses,devicetaintrules,resourceclaims,resourceslices",
+            "patch,update | resource.k8s.io | devicetaintrules/status",
             EVENTS,
         ],
     ),

@@ -199,7 +199,7 @@ pub(super) const CLUSTER_ROLES: &[Role] = &[
             "R | storage.k8s.io | csidrivers",
             "R | storage.k8s.io | csistoragecapacities",
             "R | storage.k8s.io | volumeattachments",
-            "R | resource.k8s.io | deviceclasses,resourceslices",
+            "R | resource.k8s.io | deviceclasses,devicetaintrules,resourceslices",
             "create,delete,get,list,patch,update,watch | resource.k8s.io | resourceclaims",
             "patch,update | resource.k8s.io | resourceclaims/binding",
             "get,list,patch,update,watch | resource.k8s.io | resourceclaims/status",

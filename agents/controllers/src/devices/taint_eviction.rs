@@ -1,0 +1,175 @@
+//! Deletes the pods whose devices have a `NoExecute` taint that their claim does not tolerate, and reports the progress
+//! of each DeviceTaintRule. The upstream counterpart is `pkg/controller/devicetainteviction`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::informer::{Index, IndexValue};
+use client::k8s_openapi::api::core::v1::Pod;
+use client::k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use client::kube::ResourceExt;
+use client::resource_claims::{consumers, device_id, devices, is_reserved_for, rule_selects, tolerates};
+use client::{Informer, Informers, ObjectKey};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+
+use super::claims_held_by;
+use crate::framework::action::Action;
+use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::expectations::CacheRef;
+use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::util::pod::{is_active, mark_disrupted, node_name};
+
+const NO_EXECUTE: &str = "NoExecute";
+const IN_PROGRESS: &str = "EvictionInProgress";
+/// The interval at which the pods of a rule are counted, as upstream.
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The controller. Keys with a namespace identify claims, and the others rules.
+pub struct DeviceTaintEvictionController {
+    claims: Informer<ResourceClaim>,
+    rules: Informer<DeviceTaintRule>,
+    slices: Informer<ResourceSlice>,
+    pods: Informer<Pod>,
+}
+
+impl DeviceTaintEvictionController {
+    /// Creates the controller on the shared informers.
+    pub fn new(informers: &Informers) -> DeviceTaintEvictionController {
+        DeviceTaintEvictionController { claims: informers.of(), rules: informers.of(), slices: informers.of(), pods: informers.of() }
+    }
+
+    /// Returns the `NoExecute` taints of a device, from its driver and from rules.
+    fn taints(&self, result: &DeviceRequestAllocationResult) -> Vec<DeviceTaint> {
+        let index = Index { name: "pool", values: |slice: &ResourceSlice| vec![IndexValue::of(&slice.spec.pool.name)] };
+        let mut pool = self.slices.find(&index, None, &[IndexValue::of(&result.pool)]);
+        pool.retain(|slice| slice.spec.driver == result.driver && slice.spec.pool.name == result.pool);
+        let newest = pool.iter().map(|slice| slice.spec.pool.generation).max();
+        pool.retain(|slice| Some(slice.spec.pool.generation) == newest);
+        let published = pool.iter().flat_map(|slice| slice.spec.devices.iter().flatten());
+        let own = published.filter(|device| device.name == result.device).flat_map(|device| device.taints.iter().flatten());
+        let rules = self.rules.list();
+        let of_rules = rules.iter().filter(|rule| rule_selects(rule, device_id(result))).map(|rule| &rule.spec.taint);
+        own.chain(of_rules).filter(|taint| taint.effect == NO_EXECUTE).cloned().collect()
+    }
+
+    /// Returns the pods that an eviction would delete.
+    fn users(&self, claim: &ResourceClaim) -> Vec<Arc<Pod>> {
+        let namespace = claim.namespace().unwrap_or_default();
+        let pods = consumers(claim).iter().filter_map(|consumer| self.pods.get(&ObjectKey::new(&namespace, &consumer.name)));
+        pods.filter(|pod| is_reserved_for(claim, pod) && is_active(pod) && !node_name(pod).is_empty()).collect()
+    }
+
+    fn plan_eviction(&self, claim: &ResourceClaim, now: Timestamp) -> Plan {
+        let of_device = |result| self.taints(result).iter().filter_map(|taint| eviction_time(result, taint)).min();
+        let Some(due) = devices(claim).iter().filter_map(of_device).min() else { return Plan::default() };
+        if due > now {
+            return Plan { actions: Vec::new(), requeue_after: Some(due.duration_since(now).unsigned_abs()) };
+        }
+        let mut actions = Vec::new();
+        for pod in self.users(claim) {
+            let message = "Device Taint manager: deleting due to NoExecute taint";
+            actions.push(mark_disrupted(&pod, "DeletionByDeviceTaintManager", message, None, now));
+            actions.push(Action::normal(pod.as_ref(), "DeviceTaintManagerEviction", "Marking for deletion".to_owned()));
+            actions.push(Action::delete(pod.as_ref(), ""));
+        }
+        actions.into()
+    }
+
+    fn plan_status(&self, rule: &DeviceTaintRule, now: Timestamp) -> Plan {
+        let taint = DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() };
+        let is_hit = |result: &DeviceRequestAllocationResult| rule_selects(rule, device_id(result)) && eviction_time(result, &taint).is_some();
+        let claims = self.claims.list();
+        let pods = claims.iter().filter(|claim| devices(claim).iter().any(is_hit)).flat_map(|claim| self.users(claim));
+        let count = pods.map(|pod| pod.uid()).collect::<BTreeSet<_>>().len();
+        let (status, reason, message) = match (rule.spec.taint.effect.as_str(), count) {
+            (NO_EXECUTE, 0) => ("False", "Completed", "No pod needs to be evicted.".to_owned()),
+            (NO_EXECUTE, _) => ("True", "PodsPendingEviction", format!("{count} pod(s) need to be evicted.")),
+            ("None", _) => ("False", "NoEffect", format!("{count} pod(s) would be evicted if the effect was NoExecute.")),
+            _ => ("False", "OtherEffect", "Eviction only happens for the NoExecute effect.".to_owned()),
+        };
+        let mut conditions = rule.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+        let unchanged = conditions.iter().find(|old| old.type_ == IN_PROGRESS && old.status == status);
+        let condition = Condition {
+            type_: IN_PROGRESS.to_owned(),
+            status: status.to_owned(),
+            reason: reason.to_owned(),
+            message,
+            observed_generation: rule.metadata.generation,
+            last_transition_time: unchanged.map_or(Time(now), |old| old.last_transition_time.clone()),
+        };
+        let mut actions = Vec::new();
+        if !conditions.contains(&condition) {
+            match conditions.iter_mut().find(|old| old.type_ == IN_PROGRESS) {
+                Some(old) => *old = condition,
+                None => conditions.push(condition),
+            }
+            actions.push(Action::status(rule, json!({"conditions": conditions})));
+        }
+        Plan { actions, requeue_after: Some(STATUS_INTERVAL) }
+    }
+}
+
+impl Controller for DeviceTaintEvictionController {
+    fn name(&self) -> &'static str {
+        "device-taint-eviction-controller"
+    }
+
+    fn caches(&self) -> Vec<CacheRef> {
+        vec![CacheRef::new(&self.claims), CacheRef::new(&self.rules), CacheRef::new(&self.slices), CacheRef::new(&self.pods)]
+    }
+
+    fn watch(&self, queue: &Queue) {
+        enqueue_on_change(&self.claims, queue);
+        enqueue_on_change(&self.rules, queue);
+        let (claims, own) = (self.claims.clone(), queue.clone());
+        self.rules.on_change(move |change| {
+            if let Some(rule) = change.new.as_ref().filter(|rule| rule.spec.taint.effect == NO_EXECUTE) {
+                enqueue_with_device(&claims, &own, &|result| rule_selects(rule, device_id(result)));
+            }
+        });
+        let (claims, own) = (self.claims.clone(), queue.clone());
+        self.slices.on_change(move |change| {
+            let Some(slice) = &change.new else { return };
+            if slice.spec.devices.iter().flatten().any(|device| device.taints.is_some()) {
+                enqueue_with_device(&claims, &own, &|result| result.pool == slice.spec.pool.name);
+            }
+        });
+        let (claims, own) = (self.claims.clone(), queue.clone());
+        self.pods.on_change(move |change| {
+            let Some(pod) = &change.new else { return };
+            if change.old.as_ref().is_none_or(|old| node_name(old) != node_name(pod)) {
+                claims_held_by(&claims, pod).iter().for_each(|claim| own.add(ObjectKey::of(claim.as_ref())));
+            }
+        });
+    }
+
+    fn keys(&self) -> Vec<ObjectKey> {
+        [keys_of(&self.claims), keys_of(&self.rules)].concat()
+    }
+
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        match (self.claims.get(key), self.rules.get(key)) {
+            (Some(claim), _) => self.plan_eviction(&claim, now),
+            (_, Some(rule)) => self.plan_status(&rule, now),
+            _ => Plan::default(),
+        }
+    }
+}
+
+fn enqueue_with_device(claims: &Informer<ResourceClaim>, queue: &Queue, is_affected: &dyn Fn(&DeviceRequestAllocationResult) -> bool) {
+    for claim in claims.list().iter().filter(|claim| devices(claim).iter().any(is_affected)) {
+        queue.add(ObjectKey::of(claim.as_ref()));
+    }
+}
+
+/// Returns when a taint evicts the users of a device, or `None` if it is tolerated for ever.
+fn eviction_time(result: &DeviceRequestAllocationResult, taint: &DeviceTaint) -> Option<Timestamp> {
+    let matching = result.tolerations.iter().flatten().filter(|toleration| tolerates(toleration, taint));
+    let limits: Vec<i64> = matching.map(|toleration| toleration.toleration_seconds).collect::<Option<_>>()?;
+    let seconds = limits.into_iter().min().unwrap_or(0).max(0);
+    let added = taint.time_added.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+    added.checked_add(SignedDuration::from_secs(seconds)).ok()
+}
