@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodSpec, ResourceQuotaSpec, Service};
-use resources::quota::scope::Scope;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
+use resources::quota::scope::Scope;
 use resources::quota::{devices, usage};
 use resources::view::{ClaimView, PodView, ServiceView};
 
@@ -44,10 +44,16 @@ pub fn claim_usage(claim: &PersistentVolumeClaim) -> Resources {
 }
 
 /// Returns the usage of a ResourceClaim's devices. `owner` is the pod that has the name of its controller.
-pub fn device_usage(claim: &ResourceClaim, classes: &[Arc<DeviceClass>], owner: Option<&Pod>, now: Timestamp) -> Resources {
+pub fn device_usage(
+    claim: &ResourceClaim,
+    classes: &[Arc<DeviceClass>],
+    owner: Option<&Pod>,
+    now: Timestamp,
+) -> Resources {
     let mut pod_usage = resources::ResourceList::new();
     if let Some(pod) = owner
-        && resource_claims::extended_status(pod).map(|status| &status.resource_claim_name) == claim.metadata.name.as_ref()
+        && resource_claims::extended_status(pod).map(|status| &status.resource_claim_name)
+            == claim.metadata.name.as_ref()
     {
         pod_usage = usage::of_pod(&pod_view(pod, &PodSpec::default()), now.as_second());
     }

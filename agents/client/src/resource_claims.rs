@@ -3,8 +3,8 @@
 
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, DeviceToleration, ResourceClaim,
-    ResourceClaimConsumerReference,
+    AllocationResult, DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, DeviceToleration,
+    ResourceClaim, ResourceClaimConsumerReference,
 };
 use kube::ResourceExt;
 pub use resources::quota::devices::{CLASS_RESOURCE_PREFIX, DEVICES_MAX};
@@ -67,7 +67,9 @@ pub fn claims_of(pod: &Pod) -> Result<Vec<ClaimRef<'_>>, ClaimError> {
     for entry in entries(pod) {
         claims.extend(resolve(pod, entry)?);
     }
-    claims.extend(extended_status(pod).map(|status| ClaimRef { name: &status.resource_claim_name, is_generated: true }));
+    claims.extend(
+        extended_status(pod).map(|status| ClaimRef { name: &status.resource_claim_name, is_generated: true }),
+    );
     claims.sort_by_key(|claim| claim.name);
     claims.dedup_by_key(|claim| claim.name);
     Ok(claims)
@@ -80,7 +82,8 @@ pub fn extended_status(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
 
 /// Returns whether a pod gets an extended resource through a claim, and so not from its node's capacity.
 pub fn is_from_claim(pod: &Pod, resource: &str) -> bool {
-    extended_status(pod).is_some_and(|status| status.request_mappings.iter().any(|it| it.resource_name == resource))
+    extended_status(pod)
+        .is_some_and(|status| status.request_mappings.iter().any(|it| it.resource_name == resource))
 }
 
 /// Returns the owner reference of a claim that is generated for `pod`.
@@ -148,7 +151,8 @@ pub fn deallocate_patch(claim: &ResourceClaim) -> Value {
 
 /// Returns a merge patch that removes the [`FINALIZER`] from this version of the claim.
 pub fn unprotect_patch(claim: &ResourceClaim) -> Value {
-    let others: Vec<&String> = claim.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
+    let others: Vec<&String> =
+        claim.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
     json!({"metadata": {"resourceVersion": claim.metadata.resource_version, "finalizers": others}})
 }
 
@@ -174,7 +178,8 @@ pub fn rule_selects(rule: &DeviceTaintRule, id: DeviceId<'_>) -> bool {
 
 /// Returns whether a toleration matches a taint.
 pub fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let allows = |wanted: &Option<String>, found: &str| wanted.as_deref().is_none_or(|wanted| wanted == found);
+    let allows =
+        |wanted: &Option<String>, found: &str| wanted.as_deref().is_none_or(|wanted| wanted == found);
     allows(&toleration.effect, &taint.effect)
         && allows(&toleration.key, &taint.key)
         && (toleration.operator.as_deref() == Some("Exists") || toleration.value == taint.value)

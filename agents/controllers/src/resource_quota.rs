@@ -15,12 +15,12 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, Pod, ResourceQuota, ResourceQuotaStatus, Service,
 };
-use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
+use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use client::pod_resources::{Resources, add};
 use client::quota::{
-    claim_matches_scopes, claim_usage, device_usage, has_scopes, object_count_usage, pod_matches_scopes, pod_usage,
-    service_usage,
+    claim_matches_scopes, claim_usage, device_usage, has_scopes, object_count_usage, pod_matches_scopes,
+    pod_usage, service_usage,
 };
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;

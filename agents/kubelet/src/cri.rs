@@ -131,7 +131,8 @@ impl Cri {
         let request = cri::StatusRequest { verbose: true };
         let status = call("status", CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
         let has = |setting| status.info.values().any(|text| text.contains(setting));
-        let is_containerd_1 = version.runtime_name == "containerd" && version.runtime_version.trim_start_matches('v').starts_with("1.");
+        let is_containerd_1 = version.runtime_name == "containerd"
+            && version.runtime_version.trim_start_matches('v').starts_with("1.");
         Ok(has(r#""enableCDI":false"#) || (is_containerd_1 && !has(r#""enableCDI":true"#)))
     }
 

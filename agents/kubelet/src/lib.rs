@@ -198,9 +198,12 @@ async fn serve(
         node.events.clone(),
     ));
     let devices = Arc::new(DeviceManager::load(&node.config.root_dir, &machine.boot_id));
-    let claims = ClaimManager::load(node.clone(), &machine.boot_id).map_err(io_error("load the prepared ResourceClaims"))?;
-    let plugins =
-        PluginWatcher::new(&node.config.root_dir, vec![csi.handler(node.nodes.clone()), devices.clone(), claims.drivers.clone()]);
+    let claims = ClaimManager::load(node.clone(), &machine.boot_id)
+        .map_err(io_error("load the prepared ResourceClaims"))?;
+    let plugins = PluginWatcher::new(
+        &node.config.root_dir,
+        vec![csi.handler(node.nodes.clone()), devices.clone(), claims.drivers.clone()],
+    );
     let fence = fence::Fence::load(node.clone(), informers, pods.clone(), machine.boot_id.clone())
         .map_err(io_error("load the deadlines of fenced pods"))?;
     let workers = Arc::new(WorkerContext {

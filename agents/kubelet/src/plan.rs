@@ -204,7 +204,12 @@ impl Planner<'_> {
             plan.ops.extend(self.sandbox_stops());
             if self.sync_state.holds_claims {
                 plan.ops.push(Op::UnprepareClaims);
-            } else if self.pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted")) {
+            } else if self
+                .pod
+                .status
+                .as_ref()
+                .is_some_and(|status| status.reason.as_deref() == Some("Evicted"))
+            {
                 plan.ops.extend(self.removals());
             }
         }

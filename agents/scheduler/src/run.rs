@@ -265,7 +265,11 @@ impl Scheduler {
 
     /// Selects a node and reserves the pod's devices there. Returns `None` while it is the turn of a controller or a
     /// driver, whose write requeues the pod.
-    async fn select_with_devices(&mut self, pod: &Arc<Pod>, view: &mut ClusterView) -> Option<Result<String, Unschedulable>> {
+    async fn select_with_devices(
+        &mut self,
+        pod: &Arc<Pod>,
+        view: &mut ClusterView,
+    ) -> Option<Result<String, Unschedulable>> {
         let devices = match self.devices.view_for(pod) {
             Ok(devices) => Arc::new(devices),
             Err(DeviceError::Claim(ClaimError::NotCreated(_))) => return None,
@@ -290,7 +294,9 @@ impl Scheduler {
                 self.queue.add_after(Queued::of(pod), PROVISIONING_RETRY);
                 None
             }
-            Err(error) => Some(Err(Unschedulable::everywhere(format!("failed to reserve devices: {error}"), view))),
+            Err(error) => {
+                Some(Err(Unschedulable::everywhere(format!("failed to reserve devices: {error}"), view)))
+            }
         }
     }
 

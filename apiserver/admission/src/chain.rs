@@ -98,7 +98,12 @@ impl Admission {
     /// Charges the request to the ResourceQuotas of its namespace, or rejects it if one would be exceeded. This is
     /// the last step. Returns the updated quotas, which the caller must write in the same transaction as the
     /// object, each conditional on its resourceVersion.
-    pub async fn charge(&self, request: &AdmissionRequest, view: &dyn View, quotas: &[Arc<Value>]) -> Result<Vec<Value>, ApiError> {
+    pub async fn charge(
+        &self,
+        request: &AdmissionRequest,
+        view: &dyn View,
+        quotas: &[Arc<Value>],
+    ) -> Result<Vec<Value>, ApiError> {
         resource_quota::charge(request, view, quotas).await
     }
 }

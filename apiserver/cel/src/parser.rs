@@ -54,7 +54,8 @@ pub(crate) fn parse(source: &str, bind_macro: bool) -> Parsed {
             format!("expression code point size exceeds limit: size: {size}, limit {MAX_CODE_POINTS}"),
         );
     }
-    let mut parser = Parser { tokens: tokenize(&source.chars().collect::<Vec<_>>())?, at: 0, nesting: 0, bind_macro };
+    let mut parser =
+        Parser { tokens: tokenize(&source.chars().collect::<Vec<_>>())?, at: 0, nesting: 0, bind_macro };
     let expr = parser.expression()?;
     if *parser.peek() == Token::End { Ok(expr) } else { parser.unexpected("<EOF>") }
 }

@@ -261,7 +261,9 @@ impl<'a> Map<'a> {
     /// Like [`Map::get`], but with the default of a map that has one.
     pub(crate) fn index(&self, key: &Val<'_>, meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
         match (self.get(key, meter)?, self) {
-            (None, Self::Json(_, Some(decl))) if decl.0.form == Form::Domains => Val::map(BTreeMap::new(), None).map(Some),
+            (None, Self::Json(_, Some(decl))) if decl.0.form == Form::Domains => {
+                Val::map(BTreeMap::new(), None).map(Some)
+            }
             (found, _) => Ok(found),
         }
     }
@@ -318,7 +320,8 @@ impl<'a> Val<'a> {
             }
             Value::Object(attribute) if form == Form::Attribute => match attribute.iter().next() {
                 Some((name, Value::String(text))) if name == "version" => {
-                    let version = Semver::parse(text, false).ok_or_else(|| failure("invalid semantic version"))?;
+                    let version =
+                        Semver::parse(text, false).ok_or_else(|| failure("invalid semantic version"))?;
                     Self::Semver(Rc::new(version))
                 }
                 Some((_, value)) => Self::from_json(value, None, meter)?,

@@ -311,7 +311,10 @@ fn device_selectors_see_typed_attributes_by_domain() {
         assert_eq!(matches(source), Ok(true), "{source}");
         assert!(cel::device::compile(source).unwrap().max_cost() < 1000, "{source}");
     }
-    assert_eq!(matches("device.attributes['other.io'].model == 'a'").unwrap_err().to_string(), "no such key: model");
+    assert_eq!(
+        matches("device.attributes['other.io'].model == 'a'").unwrap_err().to_string(),
+        "no such key: model"
+    );
     assert!(cel::device::compile("device.model == 'a'").is_err());
     assert!(Env::new().compile("cel.bind(x, true, x)").is_err());
 }

@@ -12,5 +12,10 @@ mod resource_slice;
 
 use crate::builtin_kind::BuiltinKind;
 
-pub(crate) const KINDS: &[BuiltinKind] =
-    &[device_class::KIND, device_taint_rule::KIND, resource_claim::KIND, resource_claim_template::KIND, resource_slice::KIND];
+pub(crate) const KINDS: &[BuiltinKind] = &[
+    device_class::KIND,
+    device_taint_rule::KIND,
+    resource_claim::KIND,
+    resource_claim_template::KIND,
+    resource_slice::KIND,
+];

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::api::resource::v1::ResourceClaim;
 use client::kube::ResourceExt;
-use client::resource_claims::{allocation, consumers, deallocate_patch, is_owned_by, is_protected, status_patch, unprotect_patch};
+use client::resource_claims::{
+    allocation, consumers, deallocate_patch, is_owned_by, is_protected, status_patch, unprotect_patch,
+};
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -47,8 +49,11 @@ impl Controller for ClaimReleaseController {
         let (claims, queue) = (self.claims.clone(), queue.clone());
         self.pods.on_change(move |change| {
             for pod in change.old.iter().chain(&change.new) {
-                if change.new.as_ref().is_none_or(|new| is_done(new) || new.metadata.uid != pod.metadata.uid) {
-                    claims_held_by(&claims, pod).iter().for_each(|claim| queue.add(ObjectKey::of(claim.as_ref())));
+                if change.new.as_ref().is_none_or(|new| is_done(new) || new.metadata.uid != pod.metadata.uid)
+                {
+                    claims_held_by(&claims, pod)
+                        .iter()
+                        .for_each(|claim| queue.add(ObjectKey::of(claim.as_ref())));
                 }
             }
         });
@@ -65,8 +70,16 @@ impl Controller for ClaimReleaseController {
 
     /// Removes the finalizer after a deallocation. A later sync could not tell the claim from one that the scheduler
     /// is about to allocate.
-    fn on_result(&self, _: &ObjectKey, action: &Action, result: Result<&Response, &ActionError>) -> Option<Action> {
-        let (Action::Patch { subresource: "status", .. }, Ok(Response::Object(written))) = (action, result) else { return None };
+    fn on_result(
+        &self,
+        _: &ObjectKey,
+        action: &Action,
+        result: Result<&Response, &ActionError>,
+    ) -> Option<Action> {
+        let (Action::Patch { subresource: "status", .. }, Ok(Response::Object(written))) = (action, result)
+        else {
+            return None;
+        };
         let claim = ResourceClaim::deserialize(written).ok()?;
         allocation(&claim).is_none().then(|| unprotect(&claim))
     }
@@ -104,7 +117,11 @@ fn plan(claim: &ResourceClaim, find_pod: &dyn Fn(&str) -> Option<Arc<Pod>>) -> V
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     // Without the finalizer, the allocation is not the scheduler's.
     if remaining.is_empty() && is_protected(claim) && (has_shrunk || is_deleted) {
-        actions.push(if allocation(claim).is_some() { patch_status(deallocate_patch(claim)) } else { unprotect(claim) });
+        actions.push(if allocation(claim).is_some() {
+            patch_status(deallocate_patch(claim))
+        } else {
+            unprotect(claim)
+        });
     } else if has_shrunk {
         actions.push(patch_status(status_patch(claim, json!({"reservedFor": remaining}))));
     } else if remaining.is_empty() && !is_deleted {

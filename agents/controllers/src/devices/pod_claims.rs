@@ -8,8 +8,8 @@ use client::k8s_openapi::api::core::v1::{Pod, PodResourceClaim, PodResourceClaim
 use client::k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use client::kube::ResourceExt;
 use client::resource_claims::{
-    CONSUMERS_MAX, allocation, claims_of, consumers, entries, is_owned_by, is_reserved_for, name_prefix, owner_reference,
-    reserve_patch, resolve,
+    CONSUMERS_MAX, allocation, claims_of, consumers, entries, is_owned_by, is_reserved_for, name_prefix,
+    owner_reference, reserve_patch, resolve,
 };
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -45,12 +45,20 @@ impl PodClaimsController {
     fn enqueue_users<K: Kind>(&self, sources: &Informer<K>, queue: &Queue) {
         let (pods, queue) = (self.pods.clone(), queue.clone());
         let values = |pod: &Pod| {
-            let names = entries(pod).iter().flat_map(|it| [&it.resource_claim_name, &it.resource_claim_template_name]);
+            let names = entries(pod)
+                .iter()
+                .flat_map(|it| [&it.resource_claim_name, &it.resource_claim_template_name]);
             names.flatten().map(IndexValue::of).collect()
         };
         sources.on_change(move |change| {
-            let Some(ObjectKey { namespace, name }) = change.new.as_deref().map(ObjectKey::of) else { return };
-            for pod in pods.find(&Index { name: "resource-claim", values }, Some(&namespace), &[IndexValue::of(name)]) {
+            let Some(ObjectKey { namespace, name }) = change.new.as_deref().map(ObjectKey::of) else {
+                return;
+            };
+            for pod in pods.find(
+                &Index { name: "resource-claim", values },
+                Some(&namespace),
+                &[IndexValue::of(name)],
+            ) {
                 queue.add(ObjectKey::of(pod.as_ref()));
             }
         });
@@ -79,7 +87,12 @@ impl Controller for PodClaimsController {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        self.pods.list().iter().filter(|pod| !entries(pod).is_empty()).map(|pod| ObjectKey::of(pod.as_ref())).collect()
+        self.pods
+            .list()
+            .iter()
+            .filter(|pod| !entries(pod).is_empty())
+            .map(|pod| ObjectKey::of(pod.as_ref()))
+            .collect()
     }
 
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
@@ -94,15 +107,27 @@ impl Controller for PodClaimsController {
         actions.into()
     }
 
-    fn on_result(&self, key: &ObjectKey, action: &Action, result: Result<&Response, &ActionError>) -> Option<Action> {
-        let (Action::CreateNew { .. }, Err(ActionError::Failed { message, .. })) = (action, result) else { return None };
+    fn on_result(
+        &self,
+        key: &ObjectKey,
+        action: &Action,
+        result: Result<&Response, &ActionError>,
+    ) -> Option<Action> {
+        let (Action::CreateNew { .. }, Err(ActionError::Failed { message, .. })) = (action, result) else {
+            return None;
+        };
         Some(Action::warning(self.pods.get(key)?.as_ref(), FAILED, message.clone()))
     }
 }
 
 /// Creates the missing claims, and records in the pod's status those that an earlier sync has created.
-fn generate(pod: &Pod, owned: &[Arc<ResourceClaim>], template: &dyn Fn(&str) -> Option<Arc<ResourceClaimTemplate>>) -> Vec<Action> {
-    let recorded = pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
+fn generate(
+    pod: &Pod,
+    owned: &[Arc<ResourceClaim>],
+    template: &dyn Fn(&str) -> Option<Arc<ResourceClaimTemplate>>,
+) -> Vec<Action> {
+    let recorded =
+        pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
     let mut statuses = recorded.to_vec();
     let mut actions = Vec::new();
     for entry in entries(pod) {
@@ -114,11 +139,15 @@ fn generate(pod: &Pod, owned: &[Arc<ResourceClaim>], template: &dyn Fn(&str) -> 
         }
         if let Some(claim) = owned.iter().find(|claim| claim.annotations().get(ENTRY) == Some(&entry.name)) {
             statuses.retain(|status| status.name != entry.name);
-            statuses.push(PodResourceClaimStatus { name: entry.name.clone(), resource_claim_name: Some(claim.name_any()) });
+            statuses.push(PodResourceClaimStatus {
+                name: entry.name.clone(),
+                resource_claim_name: Some(claim.name_any()),
+            });
         } else if let Some(template) = template(source) {
             actions.push(create(pod, entry, &template));
         } else {
-            let message = format!("PodResourceClaim {}: resource claim template {source:?} not found", entry.name);
+            let message =
+                format!("PodResourceClaim {}: resource claim template {source:?} not found", entry.name);
             actions.push(Action::warning(pod, FAILED, message));
         }
     }
@@ -159,7 +188,11 @@ fn reserve(pod: &Pod, find: &dyn Fn(&str) -> Option<Arc<ResourceClaim>>) -> Vec<
             && consumers(claim).len() < CONSUMERS_MAX
             && !is_reserved_for(claim, pod)
         {
-            actions.push(Action::Patch { target: Target::of(claim), subresource: "status", patch: reserve_patch(claim, pod) });
+            actions.push(Action::Patch {
+                target: Target::of(claim),
+                subresource: "status",
+                patch: reserve_patch(claim, pod),
+            });
         }
     }
     actions

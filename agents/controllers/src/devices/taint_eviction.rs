@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::Pod;
-use client::k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice};
+use client::k8s_openapi::api::resource::v1::{
+    DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice,
+};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use client::kube::ResourceExt;
 use client::resource_claims::{consumers, device_id, devices, is_reserved_for, rule_selects, tolerates};
@@ -38,32 +40,47 @@ pub struct DeviceTaintEvictionController {
 impl DeviceTaintEvictionController {
     /// Creates the controller on the shared informers.
     pub fn new(informers: &Informers) -> DeviceTaintEvictionController {
-        DeviceTaintEvictionController { claims: informers.of(), rules: informers.of(), slices: informers.of(), pods: informers.of() }
+        DeviceTaintEvictionController {
+            claims: informers.of(),
+            rules: informers.of(),
+            slices: informers.of(),
+            pods: informers.of(),
+        }
     }
 
     /// Returns the `NoExecute` taints of a device, from its driver and from rules.
     fn taints(&self, result: &DeviceRequestAllocationResult) -> Vec<DeviceTaint> {
-        let index = Index { name: "pool", values: |slice: &ResourceSlice| vec![IndexValue::of(&slice.spec.pool.name)] };
+        let index = Index {
+            name: "pool",
+            values: |slice: &ResourceSlice| vec![IndexValue::of(&slice.spec.pool.name)],
+        };
         let mut pool = self.slices.find(&index, None, &[IndexValue::of(&result.pool)]);
         pool.retain(|slice| slice.spec.driver == result.driver && slice.spec.pool.name == result.pool);
         let newest = pool.iter().map(|slice| slice.spec.pool.generation).max();
         pool.retain(|slice| Some(slice.spec.pool.generation) == newest);
         let published = pool.iter().flat_map(|slice| slice.spec.devices.iter().flatten());
-        let own = published.filter(|device| device.name == result.device).flat_map(|device| device.taints.iter().flatten());
+        let own = published
+            .filter(|device| device.name == result.device)
+            .flat_map(|device| device.taints.iter().flatten());
         let rules = self.rules.list();
-        let of_rules = rules.iter().filter(|rule| rule_selects(rule, device_id(result))).map(|rule| &rule.spec.taint);
+        let of_rules =
+            rules.iter().filter(|rule| rule_selects(rule, device_id(result))).map(|rule| &rule.spec.taint);
         own.chain(of_rules).filter(|taint| taint.effect == NO_EXECUTE).cloned().collect()
     }
 
     /// Returns the pods that an eviction would delete.
     fn users(&self, claim: &ResourceClaim) -> Vec<Arc<Pod>> {
         let namespace = claim.namespace().unwrap_or_default();
-        let pods = consumers(claim).iter().filter_map(|consumer| self.pods.get(&ObjectKey::new(&namespace, &consumer.name)));
-        pods.filter(|pod| is_reserved_for(claim, pod) && is_active(pod) && !node_name(pod).is_empty()).collect()
+        let pods = consumers(claim)
+            .iter()
+            .filter_map(|consumer| self.pods.get(&ObjectKey::new(&namespace, &consumer.name)));
+        pods.filter(|pod| is_reserved_for(claim, pod) && is_active(pod) && !node_name(pod).is_empty())
+            .collect()
     }
 
     fn plan_eviction(&self, claim: &ResourceClaim, now: Timestamp) -> Plan {
-        let of_device = |result| self.taints(result).iter().filter_map(|taint| eviction_time(result, taint)).min();
+        let of_device =
+            |result| self.taints(result).iter().filter_map(|taint| eviction_time(result, taint)).min();
         let Some(due) = devices(claim).iter().filter_map(of_device).min() else { return Plan::default() };
         if due > now {
             return Plan { actions: Vec::new(), requeue_after: Some(due.duration_since(now).unsigned_abs()) };
@@ -72,7 +89,11 @@ impl DeviceTaintEvictionController {
         for pod in self.users(claim) {
             let message = "Device Taint manager: deleting due to NoExecute taint";
             actions.push(mark_disrupted(&pod, "DeletionByDeviceTaintManager", message, None, now));
-            actions.push(Action::normal(pod.as_ref(), "DeviceTaintManagerEviction", "Marking for deletion".to_owned()));
+            actions.push(Action::normal(
+                pod.as_ref(),
+                "DeviceTaintManagerEviction",
+                "Marking for deletion".to_owned(),
+            ));
             actions.push(Action::delete(pod.as_ref(), ""));
         }
         actions.into()
@@ -80,17 +101,25 @@ impl DeviceTaintEvictionController {
 
     fn plan_status(&self, rule: &DeviceTaintRule, now: Timestamp) -> Plan {
         let taint = DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() };
-        let is_hit = |result: &DeviceRequestAllocationResult| rule_selects(rule, device_id(result)) && eviction_time(result, &taint).is_some();
+        let is_hit = |result: &DeviceRequestAllocationResult| {
+            rule_selects(rule, device_id(result)) && eviction_time(result, &taint).is_some()
+        };
         let claims = self.claims.list();
-        let pods = claims.iter().filter(|claim| devices(claim).iter().any(is_hit)).flat_map(|claim| self.users(claim));
+        let pods = claims
+            .iter()
+            .filter(|claim| devices(claim).iter().any(is_hit))
+            .flat_map(|claim| self.users(claim));
         let count = pods.map(|pod| pod.uid()).collect::<BTreeSet<_>>().len();
         let (status, reason, message) = match (rule.spec.taint.effect.as_str(), count) {
             (NO_EXECUTE, 0) => ("False", "Completed", "No pod needs to be evicted.".to_owned()),
             (NO_EXECUTE, _) => ("True", "PodsPendingEviction", format!("{count} pod(s) need to be evicted.")),
-            ("None", _) => ("False", "NoEffect", format!("{count} pod(s) would be evicted if the effect was NoExecute.")),
+            ("None", _) => {
+                ("False", "NoEffect", format!("{count} pod(s) would be evicted if the effect was NoExecute."))
+            }
             _ => ("False", "OtherEffect", "Eviction only happens for the NoExecute effect.".to_owned()),
         };
-        let mut conditions = rule.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+        let mut conditions =
+            rule.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
         let unchanged = conditions.iter().find(|old| old.type_ == IN_PROGRESS && old.status == status);
         let condition = Condition {
             type_: IN_PROGRESS.to_owned(),
@@ -118,7 +147,12 @@ impl Controller for DeviceTaintEvictionController {
     }
 
     fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.claims), CacheRef::new(&self.rules), CacheRef::new(&self.slices), CacheRef::new(&self.pods)]
+        vec![
+            CacheRef::new(&self.claims),
+            CacheRef::new(&self.rules),
+            CacheRef::new(&self.slices),
+            CacheRef::new(&self.pods),
+        ]
     }
 
     fn watch(&self, queue: &Queue) {
@@ -159,7 +193,11 @@ impl Controller for DeviceTaintEvictionController {
     }
 }
 
-fn enqueue_with_device(claims: &Informer<ResourceClaim>, queue: &Queue, is_affected: &dyn Fn(&DeviceRequestAllocationResult) -> bool) {
+fn enqueue_with_device(
+    claims: &Informer<ResourceClaim>,
+    queue: &Queue,
+    is_affected: &dyn Fn(&DeviceRequestAllocationResult) -> bool,
+) {
     for claim in claims.list().iter().filter(|claim| devices(claim).iter().any(is_affected)) {
         queue.add(ObjectKey::of(claim.as_ref()));
     }

@@ -1,10 +1,10 @@
 //! The device manager: keeps the registered resources, and which pod has which device.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use std::io;
 
 use async_trait::async_trait;
 use client::k8s_openapi::api::core::v1::{NodeStatus, Pod};
@@ -21,11 +21,11 @@ use super::error::{DeviceError, RegistrationError};
 use super::options::DeviceOptions;
 use super::plugin::{Allocation, Inventory, Plugin};
 use super::pool::{Demand, Pool, demands};
+use crate::checkpoint::Checkpoint;
+use crate::metrics;
 use crate::plugins::watcher::{Handler, PluginInfo};
 use crate::pod::identity::runtime_uid;
 use crate::volumes::host_path::relocate;
-use crate::checkpoint::Checkpoint;
-use crate::metrics;
 
 /// In the root directory, which plugins do not mount.
 const CHECKPOINT_FILE: &str = "devices.json";

@@ -79,7 +79,9 @@ impl Drivers {
     pub(super) async fn connect(&self, name: &str) -> Result<Driver, PrepareError> {
         let mut error = PrepareError::NoDriver(name.to_owned());
         let registrations = self.registrations.lock().clone();
-        for Registration { name, endpoint, service, .. } in registrations.into_iter().rev().filter(|it| it.name == name) {
+        for Registration { name, endpoint, service, .. } in
+            registrations.into_iter().rev().filter(|it| it.name == name)
+        {
             match Connection::open(&endpoint).await {
                 Ok(connection) => return Ok(Driver { name, connection, service }),
                 Err(status) => error = PrepareError::Call(name, status),
@@ -94,7 +96,7 @@ impl Drivers {
         loop {
             let outcome = if has_listed { self.sweep().await } else { self.find_earlier_drivers().await };
             has_listed |= outcome.is_ok();
-            task.report(&outcome);
+            task.report(outcome);
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
@@ -117,7 +119,9 @@ impl Drivers {
                 self.last_seen.lock().insert(name, Instant::now());
             } else if seen.elapsed() >= SLICE_GRACE + CHECK_INTERVAL {
                 let fields = format!("spec.nodeName={},spec.driver={name}", self.node.config.node_name);
-                self.slices().delete_collection(&DeleteParams::default(), &ListParams::default().fields(&fields)).await?;
+                self.slices()
+                    .delete_collection(&DeleteParams::default(), &ListParams::default().fields(&fields))
+                    .await?;
                 tracing::info!(driver = name, "deleted the ResourceSlices of an absent driver");
                 // It may have registered again meanwhile.
                 self.last_seen.lock().retain(|other, at| *other != name || *at != seen);
@@ -174,8 +178,13 @@ impl Driver {
         }
     }
 
-    async fn call<B: prost::Message + Default + 'static>(&self, method: &'static str, claim: &Claim) -> Result<B, PrepareError> {
-        let response = self.connection.call(method, CALL_TIMEOUT, Request { claims: vec![claim.clone()] }).await;
+    async fn call<B: prost::Message + Default + 'static>(
+        &self,
+        method: &'static str,
+        claim: &Claim,
+    ) -> Result<B, PrepareError> {
+        let response =
+            self.connection.call(method, CALL_TIMEOUT, Request { claims: vec![claim.clone()] }).await;
         response.map_err(|status| PrepareError::Call(self.name.clone(), status))
     }
 

@@ -15,7 +15,9 @@ pub(crate) enum PrepareError {
     Claim(#[from] ClaimError),
     #[error("fetch ResourceClaim {0}: {1}")]
     Fetch(String, Box<kube::Error>),
-    #[error("the pod is not allowed to use ResourceClaim {0}, which is not reserved for it; do not set spec.nodeName")]
+    #[error(
+        "the pod is not allowed to use ResourceClaim {0}, which is not reserved for it; do not set spec.nodeName"
+    )]
     NotReserved(String),
     #[error("old ResourceClaim with same name {name} and different UID {uid} still exists")]
     Replaced { name: String, uid: String },
@@ -31,6 +33,8 @@ pub(crate) enum PrepareError {
     Checkpoint(#[from] io::Error),
     #[error(transparent)]
     Runtime(#[from] CriError),
-    #[error("the container runtime would ignore CDI device {0}; use containerd 2, or 1.7 with enable_cdi = true")]
+    #[error(
+        "the container runtime would ignore CDI device {0}; use containerd 2, or 1.7 with enable_cdi = true"
+    )]
     NoCdi(String),
 }

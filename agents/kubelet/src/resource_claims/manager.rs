@@ -7,7 +7,9 @@ use std::{fs, io};
 use client::k8s_openapi::api::core::v1::{Container, Pod};
 use client::k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use client::kube::{Api, ResourceExt};
-use client::resource_claims::{ClaimRef, claims_of, devices, entries, extended_status, is_reserved_for, refers_to, resolve};
+use client::resource_claims::{
+    ClaimRef, claims_of, devices, entries, extended_status, is_reserved_for, refers_to, resolve,
+};
 use k8s_cri::v1::CdiDevice;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -106,7 +108,12 @@ impl ClaimManager {
     /// Returns the keys of the claims that must be unprepared when a pod has stopped for good.
     pub(crate) fn held_by(&self, uid: &str) -> Vec<String> {
         let state = self.state.lock();
-        state.records.iter().filter(|(_, record)| record.pods.contains(uid)).map(|(key, _)| key.clone()).collect()
+        state
+            .records
+            .iter()
+            .filter(|(_, record)| record.pods.contains(uid))
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     /// Prepares all claims of a pod, whether or not a container uses them. Doing so again needs no API and no driver.
@@ -146,14 +153,19 @@ impl ClaimManager {
     }
 
     /// Returns the devices of a container that is about to start.
-    pub(crate) async fn cdi_devices(&self, pod: &Pod, container: &Container) -> Result<Vec<CdiDevice>, PrepareError> {
+    pub(crate) async fn cdi_devices(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<Vec<CdiDevice>, PrepareError> {
         self.prepare(pod).await?;
         let mut all: Vec<CdiDevice> = Vec::new();
         for (claim, request) in uses(pod, container) {
             let prepared = self.record(&key(pod, claim)).and_then(|record| record.prepared);
             for Device { request_names, cdi_device_ids } in prepared.into_iter().flatten() {
                 let is_wanted = request_names.is_empty()
-                    || request.is_none_or(|request| request_names.iter().any(|name| refers_to(request, name)));
+                    || request
+                        .is_none_or(|request| request_names.iter().any(|name| refers_to(request, name)));
                 for name in cdi_device_ids {
                     if is_wanted && all.iter().all(|other| other.name != name) {
                         all.push(CdiDevice { name });
@@ -189,7 +201,12 @@ impl ClaimManager {
 }
 
 /// Adds a pod to the record of a claim. After a forced deletion, that may still be the record of other devices.
-fn join(known: Option<Record>, pod: &Pod, reference: ClaimRef<'_>, claim: &ResourceClaim) -> Result<Record, PrepareError> {
+fn join(
+    known: Option<Record>,
+    pod: &Pod,
+    reference: ClaimRef<'_>,
+    claim: &ResourceClaim,
+) -> Result<Record, PrepareError> {
     reference.check(pod, claim)?;
     let name = claim.name_any();
     if !is_reserved_for(claim, pod) {

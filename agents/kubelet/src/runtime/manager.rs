@@ -28,10 +28,10 @@ use crate::pod::object_cache::FetchError;
 use crate::pod::spec::find_container;
 use crate::pod::start_failure::{StartFailure, waiting};
 use crate::pod::{env_file, ephemeral};
-use crate::resource_claims::manager::ClaimManager;
 use crate::prober::handler::Action;
 use crate::qos::{CgroupLimits, container_resources, pod_limits};
 use crate::resize::{Resize, check_memory_decrease};
+use crate::resource_claims::manager::ClaimManager;
 use crate::runtime::cri_config::{self, ContainerInputs};
 use crate::runtime::dns::{Resolver, fit_limits, hosts_file};
 use crate::runtime::error::{ConfigError, ResizeError, SandboxError};
@@ -198,6 +198,10 @@ impl RuntimeManager {
     /// Refreshes the contents of a pod's mounted volumes.
     pub(crate) async fn refresh_volumes(&self, pod: &Pod, ips: &[String], now: Timestamp) {
         self.volumes.refresh(&self.content(pod, ips, false, now)).await;
+        let identity = PodIdentity::of(pod);
+        if let Some(message) = self.volumes.overdue_certificate(&identity.uid) {
+            self.node.events.warning(identity.reference(None), "CertificateOverdueForRefresh", message);
+        }
     }
 
     /// Expands and republishes a pod's CSI volumes.

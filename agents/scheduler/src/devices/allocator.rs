@@ -67,7 +67,12 @@ struct Choice<'a> {
 }
 
 /// Returns the first solution, in the order of the requests' alternatives and of the devices.
-pub(super) fn allocate<'a>(demands: &[&'a Demand], inventory: &'a Inventory, node: &Node, effort: &mut Effort) -> Result<Vec<Pick<'a>>, DeviceError> {
+pub(super) fn allocate<'a>(
+    demands: &[&'a Demand],
+    inventory: &'a Inventory,
+    node: &Node,
+    effort: &mut Effort,
+) -> Result<Vec<Pick<'a>>, DeviceError> {
     let reachable = inventory.reachable_from(node);
     let unusable = inventory.unusable_pool(node);
     let failure = || unusable.clone().map_or(DeviceError::NoDevices, DeviceError::Pool);
@@ -99,14 +104,22 @@ pub(super) fn allocate<'a>(demands: &[&'a Demand], inventory: &'a Inventory, nod
 }
 
 /// Finds the devices that would do for an alternative if the pod had no other request. Returns `None` if they are too few.
-fn choice<'a>(demand: &'a Demand, alternative: &'a Alternative, inventory: &'a Inventory, reachable: &[usize], budget: &mut Budget) -> Result<Option<Choice<'a>>, DeviceError> {
+fn choice<'a>(
+    demand: &'a Demand,
+    alternative: &'a Alternative,
+    inventory: &'a Inventory,
+    reachable: &[usize],
+    budget: &mut Budget,
+) -> Result<Option<Choice<'a>>, DeviceError> {
     let tolerations = alternative.spec.tolerations.as_deref().unwrap_or_default();
     charge(budget, reachable.len() * (1 + tolerations.len()))?;
     let mut candidates = Vec::new();
     for &index in reachable {
         let offer = &inventory.offers[index];
         let is_available = (offer.usage != Usage::Exclusive || alternative.is_admin())
-            && inventory.taints(offer).all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)));
+            && inventory
+                .taints(offer)
+                .all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)));
         if !is_available && alternative.count().is_some() {
             continue;
         }
@@ -158,7 +171,12 @@ impl<'s, 'a> Search<'s, 'a> {
     }
 
     /// Picks `count` of the candidates such that the `later` requests can be satisfied too.
-    fn pick(&mut self, count: usize, mut candidates: &'s [Pick<'a>], later: &'s [Vec<Choice<'a>>]) -> Result<bool, DeviceError> {
+    fn pick(
+        &mut self,
+        count: usize,
+        mut candidates: &'s [Pick<'a>],
+        later: &'s [Vec<Choice<'a>>],
+    ) -> Result<bool, DeviceError> {
         if count == 0 {
             return self.solve(later);
         }
@@ -193,7 +211,8 @@ impl<'s, 'a> Search<'s, 'a> {
     fn suits_claim(&self, next: &Pick<'_>) -> bool {
         let siblings = || self.picks.iter().filter(|pick| pick.is_for(next.demand));
         let holds = |constraint: &DeviceConstraint| {
-            let Some(name) = constraint.match_attribute.as_ref().or(constraint.distinct_attribute.as_ref()) else {
+            let Some(name) = constraint.match_attribute.as_ref().or(constraint.distinct_attribute.as_ref())
+            else {
                 return false;
             };
             let value = next.offer.attribute(name);
@@ -220,7 +239,10 @@ impl<'s, 'a> Search<'s, 'a> {
         if next.offer.usage != Usage::Free || sharers().next().is_some() {
             return has_capacity && next.offer.is_shareable();
         }
-        let mut new: Vec<&Offer> = users().map(|pick| pick.offer).filter(|offer| offer.usage == Usage::Free && !offer.counters.is_empty()).collect();
+        let mut new: Vec<&Offer> = users()
+            .map(|pick| pick.offer)
+            .filter(|offer| offer.usage == Usage::Free && !offer.counters.is_empty())
+            .collect();
         new.sort_by_key(|offer| std::ptr::from_ref(*offer));
         new.dedup_by_key(|offer| std::ptr::from_ref(*offer));
         has_capacity

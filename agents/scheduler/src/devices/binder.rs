@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::Pod;
-use client::k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
+use client::k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice,
+};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use client::kube::{self, Client, ResourceExt};
@@ -40,7 +42,13 @@ pub(crate) struct DeviceCaches {
 
 impl DeviceCaches {
     pub(crate) fn new(informers: &Informers) -> DeviceCaches {
-        DeviceCaches { pods: informers.of(), claims: informers.of(), classes: informers.of(), slices: informers.of(), rules: informers.of() }
+        DeviceCaches {
+            pods: informers.of(),
+            claims: informers.of(),
+            classes: informers.of(),
+            slices: informers.of(),
+            rules: informers.of(),
+        }
     }
 
     pub(crate) fn requeue_on_change(&self, slot: &Slot) {
@@ -51,7 +59,12 @@ impl DeviceCaches {
     }
 
     pub(crate) fn has_reached(&self, resource_version: u64) -> bool {
-        let versions = [self.claims.synced_version(), self.classes.synced_version(), self.slices.synced_version(), self.rules.synced_version()];
+        let versions = [
+            self.claims.synced_version(),
+            self.classes.synced_version(),
+            self.slices.synced_version(),
+            self.rules.synced_version(),
+        ];
         versions.iter().all(|version| *version >= resource_version)
     }
 
@@ -98,7 +111,8 @@ impl DeviceBinder {
         // The fence does not stop a scheduler that ran earlier in the same term.
         let mut halfway = caches.claims.list();
         halfway.retain(|claim| claims::is_protected(claim) && claims::allocation(claim).is_none());
-        let unsettled = halfway.iter().map(|claim| Unsettled { claim: claim.clone(), allocation: None }).collect();
+        let unsettled =
+            halfway.iter().map(|claim| Unsettled { claim: claim.clone(), allocation: None }).collect();
         let mut binder = DeviceBinder { caches, client, unsettled, settling: JoinSet::new() };
         binder.settle(halfway);
         binder
@@ -147,13 +161,19 @@ impl DeviceBinder {
     }
 
     /// Allocates the claims of a pod for a feasible node, and reserves them.
-    pub(crate) async fn reserve(&mut self, pod: &Pod, devices: &PodDevices, node: &NodeView) -> Result<Readiness, ReserveError> {
+    pub(crate) async fn reserve(
+        &mut self,
+        pod: &Pod,
+        devices: &PodDevices,
+        node: &NodeView,
+    ) -> Result<Readiness, ReserveError> {
         let assignment = devices.assignment(node)?;
         // The pod names the claim before that exists, so that quota charges its devices only once.
         if assignment.extended.as_ref() != claims::extended_status(pod) {
             let api: Api<Pod> = Api::namespaced(self.client.clone(), &pod.namespace().unwrap_or_default());
             let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"extendedResourceClaimStatus": assignment.extended}});
-            let written = api.patch_status(&pod.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
+            let written =
+                api.patch_status(&pod.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
             observed(&self.caches.pods, Arc::new(written)).await;
         }
         for claim in devices.allocated.iter().filter(|claim| !claims::is_reserved_for(claim, pod)) {
@@ -166,13 +186,19 @@ impl DeviceBinder {
         Ok(all.iter().map(|claim| readiness(claim, Timestamp::now())).max().unwrap_or(Readiness::Ready))
     }
 
-    async fn allocate(&mut self, pod: &Pod, mut claim: Arc<ResourceClaim>, mut allocation: AllocationResult) -> Result<Arc<ResourceClaim>, kube::Error> {
+    async fn allocate(
+        &mut self,
+        pod: &Pod,
+        mut claim: Arc<ResourceClaim>,
+        mut allocation: AllocationResult,
+    ) -> Result<Arc<ResourceClaim>, kube::Error> {
         if claim.metadata.uid.is_none() {
             claim = Arc::new(api(&self.client, &claim).create(&PostParams::default(), &claim).await?);
         }
         if !claims::is_protected(&claim) {
             let finalizers = [claim.finalizers(), &[FINALIZER.to_owned()]].concat();
-            let patch = json!({"metadata": {"resourceVersion": claim.resource_version(), "finalizers": finalizers}});
+            let patch =
+                json!({"metadata": {"resourceVersion": claim.resource_version(), "finalizers": finalizers}});
             claim = Arc::new(patch_metadata(&self.client, &claim, patch).await?);
         }
         let claim = observed(&self.caches.claims, claim).await;
@@ -199,9 +225,14 @@ impl DeviceBinder {
         Ok(())
     }
 
-    async fn patch_status(&self, claim: &ResourceClaim, patch: Value) -> Result<Arc<ResourceClaim>, kube::Error> {
+    async fn patch_status(
+        &self,
+        claim: &ResourceClaim,
+        patch: Value,
+    ) -> Result<Arc<ResourceClaim>, kube::Error> {
         let api = api(&self.client, claim);
-        let written = api.patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
+        let written =
+            api.patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
         Ok(observed(&self.caches.claims, Arc::new(written)).await)
     }
 }
@@ -210,7 +241,11 @@ fn api(client: &Client, claim: &ResourceClaim) -> Api<ResourceClaim> {
     Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default())
 }
 
-async fn patch_metadata(client: &Client, claim: &ResourceClaim, patch: Value) -> Result<ResourceClaim, kube::Error> {
+async fn patch_metadata(
+    client: &Client,
+    claim: &ResourceClaim,
+    patch: Value,
+) -> Result<ResourceClaim, kube::Error> {
     api(client, claim).patch(&claim.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await
 }
 

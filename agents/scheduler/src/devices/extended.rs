@@ -5,7 +5,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::k8s_openapi::api::core::v1::{Container, ContainerExtendedResourceRequest, Pod, PodExtendedResourceClaimStatus};
+use client::k8s_openapi::api::core::v1::{
+    Container, ContainerExtendedResourceRequest, Pod, PodExtendedResourceClaimStatus,
+};
 use client::k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use client::kube::ResourceExt;
 use client::pod_resources::{Section, container_amounts, requests};
@@ -32,7 +34,11 @@ pub(super) fn providers(pod: &Pod, classes: &[Arc<DeviceClass>]) -> Providers {
         let class = providing.min_by_key(|class| Reverse(class.creation_timestamp()))?;
         Some((resource, class.name_any()))
     };
-    requests(pod).into_iter().filter(|(_, count)| *count > 0).filter_map(|(resource, _)| provider(resource)).collect()
+    requests(pod)
+        .into_iter()
+        .filter(|(_, count)| *count > 0)
+        .filter_map(|(resource, _)| provider(resource))
+        .collect()
 }
 
 /// What one container wants of one resource.
@@ -67,7 +73,8 @@ pub(super) fn claim(pod: &Pod, providers: &Providers) -> (ResourceClaim, PodExte
     let mut request_mappings = Vec::new();
     for (resource, class) in providers {
         let mut request = |need: &Need<'_>, count: i64| {
-            requests.push(json!({"name": need.request, "exactly": {"deviceClassName": class, "count": count}}));
+            requests
+                .push(json!({"name": need.request, "exactly": {"deviceClassName": class, "count": count}}));
         };
         let mut map = |user: &Need<'_>, owner: &Need<'_>| {
             request_mappings.push(ContainerExtendedResourceRequest {
@@ -87,7 +94,9 @@ pub(super) fn claim(pod: &Pod, providers: &Providers) -> (ResourceClaim, PodExte
             // An init container borrows from those that start after it.
             let mut missing = need.count;
             let mut lenders = needs[index..].iter().filter(|later| !later.is_temporary);
-            while missing > 0 && let Some(lender) = lenders.next() {
+            while missing > 0
+                && let Some(lender) = lenders.next()
+            {
                 map(need, lender);
                 missing -= lender.count;
             }
@@ -103,7 +112,8 @@ pub(super) fn claim(pod: &Pod, providers: &Providers) -> (ResourceClaim, PodExte
     }
     // The name is the same in every attempt, so a creation whose response was lost leaves no second claim.
     let (name, uid) = (pod.name_any(), pod.uid().unwrap_or_default());
-    let resource_claim_name = format!("{}-extended-resources-{}", name_prefix(&name, 35), name_prefix(&uid, 8));
+    let resource_claim_name =
+        format!("{}-extended-resources-{}", name_prefix(&name, 35), name_prefix(&uid, 8));
     let claim = json!({
         "metadata": {
             "namespace": pod.metadata.namespace, "name": resource_claim_name, "ownerReferences": [owner_reference(pod)],

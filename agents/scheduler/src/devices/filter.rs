@@ -7,7 +7,8 @@ use client::k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus};
 use client::k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim};
 use client::kube::ResourceExt;
 use client::resource_claims::{
-    CONSUMERS_MAX, allocation, claims_of, consumers, device_id, devices, entries, extended_status, is_reserved_for,
+    CONSUMERS_MAX, allocation, claims_of, consumers, device_id, devices, entries, extended_status,
+    is_reserved_for,
 };
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
@@ -96,8 +97,19 @@ impl PodDevices {
             }
         }
         let providers = extended::providers(&pod, &classes);
-        let inventory = if demands.is_empty() && providers.is_empty() { Inventory::default() } else { inventory()? };
-        Ok(PodDevices { pod, now, allocated, demands, extended_claim, providers, classes, inventory, memo: Mutex::new(memo) })
+        let inventory =
+            if demands.is_empty() && providers.is_empty() { Inventory::default() } else { inventory()? };
+        Ok(PodDevices {
+            pod,
+            now,
+            allocated,
+            demands,
+            extended_claim,
+            providers,
+            classes,
+            inventory,
+            memo: Mutex::new(memo),
+        })
     }
 
     /// Returns the classes that stand in on a node. What the node has itself, as from a device plugin, comes first.
@@ -141,7 +153,8 @@ impl PodDevices {
             let demand = Demand::new(Arc::new(claim), &self.classes, &mut memo.effort.budget)?;
             memo.extended.insert(providers.clone(), (demand, status));
         }
-        let (new_demand, status) = memo.extended.get(&providers).map(|(demand, status)| (demand, status)).unzip();
+        let (new_demand, status) =
+            memo.extended.get(&providers).map(|(demand, status)| (demand, status)).unzip();
         let mut demands: Vec<&Demand> = self.demands.iter().collect();
         match &self.extended_claim {
             None => demands.extend(new_demand),
@@ -153,7 +166,9 @@ impl PodDevices {
         for demand in demands {
             let own: Vec<_> = picks.iter().filter(|pick| pick.is_for(demand)).collect();
             for alternatives in &demand.requests {
-                let passed_over = alternatives.iter().take_while(|it| own.iter().all(|pick| pick.alternative.name != it.name));
+                let passed_over = alternatives
+                    .iter()
+                    .take_while(|it| own.iter().all(|pick| pick.alternative.name != it.name));
                 assignment.compromises += passed_over.count();
             }
             assignment.allocations.push((demand.claim.clone(), result::allocation(demand, &own, &node.node)));
@@ -183,7 +198,6 @@ impl Devices for PodDevices {
         let mut errors = memo.by_node.values().filter_map(|outcome| outcome.as_ref().err());
         errors.find(|error| matches!(error, DeviceError::Runtime { .. })).map(ToString::to_string)
     }
-
 }
 
 /// Whether drivers have met the binding conditions of allocated devices, from best to worst.
@@ -199,7 +213,9 @@ pub(super) fn readiness(claim: &ResourceClaim, now: Timestamp) -> Readiness {
     let is_overdue = since.is_some_and(|since| now.duration_since(since.0) > BINDING_TIMEOUT);
     let of_devices = devices(claim).iter().map(|result| {
         let mut statuses = claim.status.iter().flat_map(|status| status.devices.iter().flatten());
-        let status = statuses.find(|it| [&it.driver, &it.pool, &it.device] == device_id(result) && it.share_id == result.share_id);
+        let status = statuses.find(|it| {
+            [&it.driver, &it.pool, &it.device] == device_id(result) && it.share_id == result.share_id
+        });
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
         let is_true = |name: &String| conditions.iter().any(|it| it.type_ == *name && it.status == "True");
         let is_met = result.binding_conditions.iter().flatten().all(is_true);

@@ -61,7 +61,9 @@ impl Offer {
     /// Looks up an attribute by its full name. A device may omit the domain of its driver.
     pub(super) fn attribute(&self, name: &str) -> Option<&DeviceAttribute> {
         let attributes = self.device().attributes.as_ref()?;
-        attributes.get(name).or_else(|| attributes.get(name.strip_prefix(&self.slice.spec.driver)?.strip_prefix('/')?))
+        attributes
+            .get(name)
+            .or_else(|| attributes.get(name.strip_prefix(&self.slice.spec.driver)?.strip_prefix('/')?))
     }
 
     fn record_usage(&mut self, results: &[&DeviceRequestAllocationResult]) {
@@ -72,7 +74,8 @@ impl Offer {
         }
         if self.is_shareable() {
             let left = self.device().capacity.iter().flatten().map(|(name, capacity)| {
-                let consumed = results.iter().filter_map(|result| result.consumed_capacity.as_ref()?.get(name));
+                let consumed =
+                    results.iter().filter_map(|result| result.consumed_capacity.as_ref()?.get(name));
                 consumed.fold(amount(&capacity.value), |left, consumed| left.sub(&amount(consumed)))
             });
             self.capacity_left = left.collect();
@@ -130,7 +133,8 @@ impl Inventory {
     fn read_pool(&mut self, pool: &[Arc<ResourceSlice>]) -> Option<Vec<Offer>> {
         let mut counter_sets = BTreeMap::new();
         for set in pool.iter().flat_map(|slice| slice.spec.shared_counters.iter().flatten()) {
-            let indexes: BTreeMap<&String, usize> = set.counters.keys().zip(self.counters_left.len()..).collect();
+            let indexes: BTreeMap<&String, usize> =
+                set.counters.keys().zip(self.counters_left.len()..).collect();
             self.counters_left.extend(set.counters.values().map(|counter| amount(&counter.value)));
             if counter_sets.insert(&set.name, indexes).is_some() {
                 return None;
@@ -149,10 +153,17 @@ impl Inventory {
                 let mut counters = BTreeMap::new();
                 for set in device.consumes_counters.iter().flatten() {
                     for (name, counter) in &set.counters {
-                        counters.insert(*counter_sets.get(&set.counter_set)?.get(name)?, amount(&counter.value));
+                        counters
+                            .insert(*counter_sets.get(&set.counter_set)?.get(name)?, amount(&counter.value));
                     }
                 }
-                offers.push(Offer { slice: slice.clone(), position, usage: Usage::Free, capacity_left: Vec::new(), counters });
+                offers.push(Offer {
+                    slice: slice.clone(),
+                    position,
+                    usage: Usage::Free,
+                    capacity_left: Vec::new(),
+                    counters,
+                });
             }
         }
         Some(offers)
@@ -183,14 +194,16 @@ impl Inventory {
     /// Names a pool that may have more devices for a node.
     pub(super) fn unusable_pool(&self, node: &Node) -> Option<String> {
         let spec = self.unusable.iter().map(|slice| &slice.spec).find(|spec| {
-            (spec.node_name.is_none() || spec.node_name == node.metadata.name) && selects(spec.node_selector.as_ref(), node)
+            (spec.node_name.is_none() || spec.node_name == node.metadata.name)
+                && selects(spec.node_selector.as_ref(), node)
         })?;
         Some(format!("{}/{}", spec.driver, spec.pool.name))
     }
 
     /// Returns the taints that a new claim must tolerate.
     pub(super) fn taints<'a>(&'a self, offer: &'a Offer) -> impl Iterator<Item = &'a DeviceTaint> {
-        let of_rules = self.rules.iter().filter(|rule| rule_selects(rule, offer.id())).map(|rule| &rule.spec.taint);
+        let of_rules =
+            self.rules.iter().filter(|rule| rule_selects(rule, offer.id())).map(|rule| &rule.spec.taint);
         let all = offer.device().taints.iter().flatten().chain(of_rules);
         all.filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
     }

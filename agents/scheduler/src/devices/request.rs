@@ -49,14 +49,20 @@ pub(super) struct Alternative {
 }
 
 impl Demand {
-    pub(super) fn new(claim: Arc<ResourceClaim>, classes: &[Arc<DeviceClass>], budget: &mut Budget) -> Result<Demand, DeviceError> {
+    pub(super) fn new(
+        claim: Arc<ResourceClaim>,
+        classes: &[Arc<DeviceClass>],
+        budget: &mut Budget,
+    ) -> Result<Demand, DeviceError> {
         let spec = claim.spec.as_ref().and_then(|spec| spec.devices.clone()).unwrap_or_default();
         let mut requests = Vec::new();
         let mut fewest = 0_usize;
         for request in spec.requests.iter().flatten() {
-            let compiled = alternatives(request).map(|(name, spec)| Alternative::new(&claim, name, spec, classes, budget));
+            let compiled = alternatives(request)
+                .map(|(name, spec)| Alternative::new(&claim, name, spec, classes, budget));
             let compiled = compiled.collect::<Result<Vec<_>, _>>()?;
-            fewest = fewest.saturating_add(compiled.iter().map(|it| it.count().unwrap_or(1)).min().unwrap_or(0));
+            fewest =
+                fewest.saturating_add(compiled.iter().map(|it| it.count().unwrap_or(1)).min().unwrap_or(0));
             requests.push(compiled);
         }
         if fewest > DEVICES_MAX {
@@ -83,18 +89,31 @@ fn alternatives(request: &DeviceRequest) -> impl Iterator<Item = (String, ExactD
 }
 
 impl Alternative {
-    fn new(claim: &ResourceClaim, name: String, spec: ExactDeviceRequest, classes: &[Arc<DeviceClass>], budget: &mut Budget) -> Result<Alternative, DeviceError> {
-        let Some(class) = classes.iter().find(|class| class.metadata.name.as_ref() == Some(&spec.device_class_name)) else {
+    fn new(
+        claim: &ResourceClaim,
+        name: String,
+        spec: ExactDeviceRequest,
+        classes: &[Arc<DeviceClass>],
+        budget: &mut Budget,
+    ) -> Result<Alternative, DeviceError> {
+        let Some(class) =
+            classes.iter().find(|class| class.metadata.name.as_ref() == Some(&spec.device_class_name))
+        else {
             return Err(DeviceError::NoClass { request: name, class: spec.device_class_name });
         };
         // The class comes first, so that the claim's selectors can rely on the attributes of its devices.
         let sources = [
-            (format!("class {}", class.name_any()), class.spec.as_ref().and_then(|spec| spec.selectors.as_ref())),
+            (
+                format!("class {}", class.name_any()),
+                class.spec.as_ref().and_then(|spec| spec.selectors.as_ref()),
+            ),
             (format!("claim {}", claim.name_any()), spec.selectors.as_ref()),
         ];
         let mut selectors = Vec::new();
         for (owner, list) in sources {
-            for (index, cel) in list.into_iter().flatten().filter_map(|selector| selector.cel.as_ref()).enumerate() {
+            for (index, cel) in
+                list.into_iter().flatten().filter_map(|selector| selector.cel.as_ref()).enumerate()
+            {
                 charge(budget, cel.expression.len() * COMPILE_COST)?;
                 let selector = format!("{owner}: selector #{index}");
                 match cel::device::compile(&cel.expression) {
@@ -120,7 +139,12 @@ impl Alternative {
     }
 
     /// Returns whether all selectors accept the offer at `index` of the inventory.
-    pub(super) fn selects(&self, index: usize, offer: &Offer, budget: &mut Budget) -> Result<bool, DeviceError> {
+    pub(super) fn selects(
+        &self,
+        index: usize,
+        offer: &Offer,
+        budget: &mut Budget,
+    ) -> Result<bool, DeviceError> {
         let mut verdicts = self.verdicts.lock();
         if let Some(&verdict) = verdicts.get(&index) {
             return Ok(verdict);
@@ -140,7 +164,11 @@ impl Alternative {
                 Ok(false) => return Ok(false),
                 Err(EvalError::BudgetExhausted) => return Err(DeviceError::TooComplex),
                 Err(error) => {
-                    return Err(DeviceError::Runtime { selector: selector.clone(), device: offer.id().join("/"), error });
+                    return Err(DeviceError::Runtime {
+                        selector: selector.clone(),
+                        device: offer.id().join("/"),
+                        error,
+                    });
                 }
             }
         }
@@ -165,7 +193,9 @@ impl Alternative {
 /// Rounds an amount up to one that the capacity's policy allows.
 fn share(capacity: &DeviceCapacity, wanted: Option<Quantity>) -> Option<Quantity> {
     let Some(policy) = &capacity.request_policy else { return wanted.or(Some(amount(&capacity.value))) };
-    let Some(wanted) = wanted else { return Some(amount(policy.default.as_ref().unwrap_or(&capacity.value))) };
+    let Some(wanted) = wanted else {
+        return Some(amount(policy.default.as_ref().unwrap_or(&capacity.value)));
+    };
     if let Some(values) = &policy.valid_values {
         return values.iter().map(amount).find(|value| *value >= wanted);
     }

@@ -54,7 +54,11 @@ fn configurations(demand: &Demand, chosen: &[&Alternative]) -> Vec<DeviceAllocat
         let is_for_all = references.is_empty() || chosen.iter().all(is_named);
         if is_for_all || chosen.iter().any(is_named) {
             let requests = if is_for_all { None } else { Some(references.to_vec()) };
-            all.push(DeviceAllocationConfiguration { source: source.to_owned(), requests, opaque: opaque.clone() });
+            all.push(DeviceAllocationConfiguration {
+                source: source.to_owned(),
+                requests,
+                opaque: opaque.clone(),
+            });
         }
     };
     for first in chosen {
@@ -75,7 +79,10 @@ fn configurations(demand: &Demand, chosen: &[&Alternative]) -> Vec<DeviceAllocat
 /// Selects the nodes that reach all devices; `None` stands for every node.
 fn node_selector(picks: &[&Pick<'_>], node: &Node) -> Option<NodeSelector> {
     let mut joint = NodeSelectorTerm::default();
-    if picks.iter().any(|pick| pick.offer.node_name().is_some() || pick.offer.device().binds_to_node == Some(true)) {
+    if picks
+        .iter()
+        .any(|pick| pick.offer.node_name().is_some() || pick.offer.device().binds_to_node == Some(true))
+    {
         joint.match_fields = Some(vec![NodeSelectorRequirement {
             key: "metadata.name".to_owned(),
             operator: "In".to_owned(),
@@ -83,7 +90,9 @@ fn node_selector(picks: &[&Pick<'_>], node: &Node) -> Option<NodeSelector> {
         }]);
     } else {
         let selectors = picks.iter().filter_map(|pick| pick.offer.node_selector());
-        for term in selectors.filter_map(|it| it.node_selector_terms.iter().find(|term| term_matches(term, node))) {
+        for term in
+            selectors.filter_map(|it| it.node_selector_terms.iter().find(|term| term_matches(term, node)))
+        {
             merge(&mut joint.match_fields, &term.match_fields);
             merge(&mut joint.match_expressions, &term.match_expressions);
         }

@@ -33,7 +33,10 @@ impl Pool {
         let pool = json!({"name": "p", "generation": 1, "resourceSliceCount": 2});
         let slice = |field: &str, items: Value| json!({"spec": {"driver": "d.io", "nodeName": "n", "pool": pool, field: items}});
         let counters = json!([{"name": "gpu", "counters": {"memory": {"value": "4"}}}]);
-        Pool { slices: vec![slice("devices", named.collect()), slice("sharedCounters", counters)], allocated: Vec::new() }
+        Pool {
+            slices: vec![slice("devices", named.collect()), slice("sharedCounters", counters)],
+            allocated: Vec::new(),
+        }
     }
 
     /// Allocates a claim with these exact requests, and returns the names of its devices.
@@ -47,7 +50,8 @@ impl Pool {
         let slices: Vec<_> = self.slices.iter().cloned().map(typed).collect();
         let inventory = || Ok(Inventory::new(&slices, Vec::new(), self.allocated.iter()));
         let classes = vec![typed(json!({"metadata": {"name": "class"}}))];
-        let devices = PodDevices::new(pod, |_| Some(typed(claim.clone())), classes, inventory, Timestamp::UNIX_EPOCH)?;
+        let devices =
+            PodDevices::new(pod, |_| Some(typed(claim.clone())), classes, inventory, Timestamp::UNIX_EPOCH)?;
         let assignment = devices.assignment(&NodeView::new(typed(json!({"metadata": {"name": "n"}}))))?;
         let mut names = String::new();
         for mut result in results(&assignment.allocations[0].1).iter().cloned() {
@@ -60,7 +64,10 @@ impl Pool {
 
     #[track_caller]
     fn expect(&mut self, requests: &[Value], expected: Option<&str>) {
-        assert_eq!(self.allocate(requests, Value::Null), expected.map(str::to_owned).ok_or(DeviceError::NoDevices));
+        assert_eq!(
+            self.allocate(requests, Value::Null),
+            expected.map(str::to_owned).ok_or(DeviceError::NoDevices)
+        );
     }
 }
 
@@ -81,7 +88,12 @@ fn the_search_agrees_with_an_enumeration() {
         let memory = |device: usize| 1 + (case >> (4 + device) & 1);
         let must_match = case >= 256;
         let expected = (0..64).map(|n| [n / 16, n / 4 % 4, n % 4]).find(|&[a, b, c]| {
-            a < b && c != a && c != b && bus(c) == 1 && (bus(a) == bus(b)) == must_match && memory(a) + memory(b) + memory(c) <= 4
+            a < b
+                && c != a
+                && c != b
+                && bus(c) == 1
+                && (bus(a) == bus(b)) == must_match
+                && memory(a) + memory(b) + memory(c) <= 4
         });
         let mut pool = Pool::of((0..4).map(|index| {
             let mut device = partition(memory(index));
@@ -90,8 +102,13 @@ fn the_search_agrees_with_an_enumeration() {
         }));
         let picky = json!({"selectors": [{"cel": {"expression": "device.attributes['d.io'].bus == 1"}}]});
         let kind = if must_match { "matchAttribute" } else { "distinctAttribute" };
-        let found = pool.allocate(&[json!({"count": 2}), picky], json!([{"requests": ["r0"], kind: "d.io/bus"}]));
-        assert_eq!(found, expected.map(|[a, b, c]| format!("{a}{b}{c}")).ok_or(DeviceError::NoDevices), "case {case}");
+        let found =
+            pool.allocate(&[json!({"count": 2}), picky], json!([{"requests": ["r0"], kind: "d.io/bus"}]));
+        assert_eq!(
+            found,
+            expected.map(|[a, b, c]| format!("{a}{b}{c}")).ok_or(DeviceError::NoDevices),
+            "case {case}"
+        );
         solved += usize::from(found.is_ok());
     }
     assert!((100..400).contains(&solved), "{solved}");
@@ -137,12 +154,16 @@ fn a_hopeless_search_ends() {
 
 #[test]
 fn init_containers_borrow_extended_resources() {
-    let container = |name: &str, count: &str| json!({"name": name, "resources": {"requests": {"a.io/gpu": count}}});
+    let container =
+        |name: &str, count: &str| json!({"name": name, "resources": {"requests": {"a.io/gpu": count}}});
     let spec = json!({"initContainers": [container("a", "3"), container("b", "5")], "containers": [container("c", "2")]});
     let pod: Arc<Pod> = typed(json!({"spec": spec}));
     let (claim, status) = extended::claim(&pod, &[("a.io/gpu".to_owned(), "class".to_owned())].into());
     let request = |name: &str, count: i64| json!({"name": name, "exactly": {"deviceClassName": "class", "count": count}});
     let expected = json!([request("container-2-request-0", 2), request("container-1-request-0", 3)]);
     assert_eq!(json!(claim)["spec"]["devices"]["requests"], expected);
-    assert_eq!(status.request_mappings.iter().map(|it| it.container_name.as_str()).collect::<String>(), "abcab");
+    assert_eq!(
+        status.request_mappings.iter().map(|it| it.container_name.as_str()).collect::<String>(),
+        "abcab"
+    );
 }

@@ -22,10 +22,17 @@ impl Plugin for DeviceAdminAccess {
     }
 
     fn handles(&self, request: &AdmissionRequest) -> bool {
-        ["resourceclaims", "resourceclaimtemplates"].iter().any(|resource| request.is_resource("resource.k8s.io", resource))
+        ["resourceclaims", "resourceclaimtemplates"]
+            .iter()
+            .any(|resource| request.is_resource("resource.k8s.io", resource))
     }
 
-    async fn validate(&self, request: &AdmissionRequest, view: &dyn View, _: &mut Diagnostics) -> Result<(), ApiError> {
+    async fn validate(
+        &self,
+        request: &AdmissionRequest,
+        view: &dyn View,
+        _: &mut Diagnostics,
+    ) -> Result<(), ApiError> {
         let find = if request.subresource == "status" { granted } else { requested };
         let Some(new) = &request.object else { return Ok(()) };
         let Some(path) = find(new) else { return Ok(()) };
@@ -37,7 +44,8 @@ impl Plugin for DeviceAdminAccess {
         if namespace.is_some_and(|namespace| object::label(&namespace, LABEL) == Some("true")) {
             return Ok(());
         }
-        let detail = format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
+        let detail =
+            format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
         let error = FieldError::forbidden(&path.child("adminAccess"), detail);
         FieldErrors::from_iter([error]).aggregate(&request.gvk.group_kind(), object::name(new))
     }
@@ -46,7 +54,9 @@ impl Plugin for DeviceAdminAccess {
 /// Finds a request for admin access in a claim or a template.
 fn requested(object: &Value) -> Option<Path> {
     let spec = object["spec"].get("spec").unwrap_or(&object["spec"]);
-    let index = items(&spec["devices"]["requests"]).iter().position(|request| request["exactly"]["adminAccess"] == true)?;
+    let index = items(&spec["devices"]["requests"])
+        .iter()
+        .position(|request| request["exactly"]["adminAccess"] == true)?;
     Some(Path::new("spec.devices.requests").index(index))
 }
 

@@ -84,7 +84,11 @@ pub(crate) fn applies_to(request: &AdmissionRequest) -> bool {
 
 /// Charges an otherwise admitted request to the quotas of its namespace. Returns the updated quotas, each
 /// with the resourceVersion at which it was read.
-pub(crate) async fn charge(request: &AdmissionRequest, view: &dyn View, quotas: &[Arc<Value>]) -> Result<Vec<Value>, ApiError> {
+pub(crate) async fn charge(
+    request: &AdmissionRequest,
+    view: &dyn View,
+    quotas: &[Arc<Value>],
+) -> Result<Vec<Value>, ApiError> {
     let Some(object) = request.object.as_ref().filter(|_| applies_to(request)) else { return Ok(Vec::new()) };
     let resource = request.group_resource();
     let qualified = resource.to_string();
@@ -219,7 +223,8 @@ fn by_resource<'a>(names: impl Iterator<Item = &'a String>) -> BTreeMap<GroupRes
     let special = ["pods", "services", "persistentvolumeclaims", devices::CLAIMS];
     let mut found: BTreeMap<GroupResource, Vec<&String>> = BTreeMap::new();
     for name in names {
-        let mut resources: Vec<&str> = special.into_iter().filter(|resource| tracks(resource, name)).collect();
+        let mut resources: Vec<&str> =
+            special.into_iter().filter(|resource| tracks(resource, name)).collect();
         if resources.is_empty() {
             resources.push(name.strip_prefix("count/").unwrap_or(name));
         }

@@ -27,8 +27,9 @@ pub(super) fn stamp_slice(call: &ApiCall, _: Operation, slice: &mut Value, _: Op
 pub(super) fn stamp_rule(call: &ApiCall, _: Operation, rule: &mut Value, old: Option<&Value>) {
     let Some(taint) = rule.pointer_mut("/spec/taint") else { return };
     let before = old.map(|old| &old["spec"]["taint"]);
-    let is_outdated =
-        before.is_some_and(|before| before["effect"] != taint["effect"] && before["timeAdded"] == taint["timeAdded"]);
+    let is_outdated = before.is_some_and(|before| {
+        before["effect"] != taint["effect"] && before["timeAdded"] == taint["timeAdded"]
+    });
     if is_outdated || taint["timeAdded"].is_null() {
         stamp(call, taint);
     }
@@ -51,18 +52,28 @@ pub(super) fn check_claim_status(
     let Some(old) = old else { return Ok(()) };
     let (after, before) = (&claim["status"], &old["status"]);
     let denial = |verb: &str, subresource: &str, namespace: &str, name: &str| {
-        let target =
-            ResourceTarget { group: GROUP, version: "v1", resource: "resourceclaims", subresource, namespace, name, ..Default::default() };
+        let target = ResourceTarget {
+            group: GROUP,
+            version: "v1",
+            resource: "resourceclaims",
+            subresource,
+            namespace,
+            name,
+            ..Default::default()
+        };
         let attributes = Attributes { user: &call.user, verb, target: Target::Resource(target) };
         if decide(&attributes).allowed() {
             return None;
         }
         let reason = auth::forbidden(&attributes, "");
-        Some(format!(r#"requires resource="resourceclaims/{subresource}", verb="{verb}" permission: {reason}"#))
+        Some(format!(
+            r#"requires resource="resourceclaims/{subresource}", verb="{verb}" permission: {reason}"#
+        ))
     };
     let verb = &call.info.verb;
     let mut errors = FieldErrors::new();
-    if (after["allocation"] != before["allocation"] || items(&after["reservedFor"]) != items(&before["reservedFor"]))
+    if (after["allocation"] != before["allocation"]
+        || items(&after["reservedFor"]) != items(&before["reservedFor"]))
         && let Some(denial) = denial(verb, "binding", "", "")
     {
         let detail = format!("changing status.allocation or status.reservedFor {denial}");
@@ -75,7 +86,10 @@ pub(super) fn check_claim_status(
             denial = on("associated-node");
         }
         if let Some(denial) = denial {
-            errors.push(FieldError::forbidden(&Path::new("status.devices"), format!("changing status.devices {denial}")));
+            errors.push(FieldError::forbidden(
+                &Path::new("status.devices"),
+                format!("changing status.devices {denial}"),
+            ));
         }
     }
     errors.aggregate(&GroupKind::new(GROUP, "ResourceClaim"), object::name(claim))

@@ -12,11 +12,8 @@ use crate::resource::devices::{ITEMS_MAX, bounded, validate_configuration, valid
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<DeviceClass>(|kind| {
-    kind
-        .generation(true)
-        .strategy(DeviceClassStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<DeviceClass>(|kind| kind.generation(true).strategy(DeviceClassStrategy));
 
 struct DeviceClassStrategy;
 

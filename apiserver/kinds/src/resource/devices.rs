@@ -84,7 +84,9 @@ pub(super) fn validate_selectors(selectors: &FieldRef<'_>, errors: &mut FieldErr
             let program = cel::device::compile(expression.text());
             match program.as_ref().map(|program| (program.result_type(), program.max_cost())) {
                 Ok((Type::Bool | Type::Dyn, ..=PER_CALL_LIMIT)) => {}
-                Ok((Type::Bool | Type::Dyn, _)) => expression.forbidden(errors, "too complex, exceeds cost limit"),
+                Ok((Type::Bool | Type::Dyn, _)) => {
+                    expression.forbidden(errors, "too complex, exceeds cost limit")
+                }
                 Ok((other, _)) => expression
                     .invalid(errors, &format!("must evaluate to bool or the unknown type, not {other}")),
                 Err(error) => expression.invalid(errors, &format!("compilation failed: {error}")),

@@ -15,7 +15,8 @@ use crate::field_ref::FieldRef;
 use crate::generic::conditions::validate_conditions;
 use crate::json::{Fields, field, list, set_if_zero, text};
 use crate::resource::devices::{
-    CONDITIONS_MAX, distinct, validate_binding_conditions, validate_driver_data, ITEMS_MAX, TAINT_EFFECTS, attribute_name, bounded, unique, validate_configuration, validate_pool_name,
+    CONDITIONS_MAX, ITEMS_MAX, TAINT_EFFECTS, attribute_name, bounded, distinct, unique,
+    validate_binding_conditions, validate_configuration, validate_driver_data, validate_pool_name,
     validate_selectors,
 };
 use crate::storage::names::validate_driver_name;
@@ -28,9 +29,8 @@ const INTERFACE_NAME_BYTES_MAX: usize = 256;
 const HARDWARE_ADDRESS_BYTES_MAX: usize = 128;
 const ADDRESSES_MAX: usize = 16;
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceClaim>(|kind| {
-    kind.strategy(ResourceClaimStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<ResourceClaim>(|kind| kind.strategy(ResourceClaimStrategy));
 
 struct ResourceClaimStrategy;
 
@@ -67,7 +67,10 @@ impl Strategy for ResourceClaimStrategy {
         if !new.get2("metadata", "deletionTimestamp").is_absent()
             && consumers.items().iter().any(|consumer| !earlier.contains(consumer.value))
         {
-            consumers.forbidden(errors, "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set");
+            consumers.forbidden(
+                errors,
+                "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set",
+            );
         }
         validate_device_statuses(&new.get("status"), errors);
         if allocation.is_absent() {
@@ -140,7 +143,8 @@ fn validate_device_statuses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
         let parts = ["driver", "pool", "device", "shareID"].map(|name| text(device, &[name]));
         parts.join("/").trim_end_matches('/').to_owned()
     };
-    let allocated: BTreeSet<String> = list(status.value, &["allocation", "devices", "results"]).iter().map(id_of).collect();
+    let allocated: BTreeSet<String> =
+        list(status.value, &["allocation", "devices", "results"]).iter().map(id_of).collect();
     let mut seen = BTreeSet::new();
     for device in status.get("devices").items() {
         let id = id_of(device.value);
@@ -160,8 +164,13 @@ fn validate_device_statuses(status: &FieldRef<'_>, errors: &mut FieldErrors) {
         for address in distinct(&network.get("ips"), ADDRESSES_MAX, errors) {
             match address.text().parse::<IpNet>().map(|parsed| parsed.to_string()) {
                 Ok(canonical) if canonical == address.text() => {}
-                Ok(canonical) => address.invalid(errors, &format!("must be in canonical form ({canonical:?})")),
-                Err(_) => address.invalid(errors, "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)"),
+                Ok(canonical) => {
+                    address.invalid(errors, &format!("must be in canonical form ({canonical:?})"))
+                }
+                Err(_) => address.invalid(
+                    errors,
+                    "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)",
+                ),
             }
         }
     }

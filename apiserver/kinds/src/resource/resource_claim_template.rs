@@ -14,10 +14,8 @@ use crate::resource::resource_claim::{set_device_request_defaults, validate_devi
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceClaimTemplate>(|kind| {
-    kind
-        .strategy(ResourceClaimTemplateStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<ResourceClaimTemplate>(|kind| kind.strategy(ResourceClaimTemplateStrategy));
 
 struct ResourceClaimTemplateStrategy;
 

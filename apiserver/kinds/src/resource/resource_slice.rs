@@ -9,7 +9,8 @@ use crate::builtin_kind::BuiltinKind;
 use crate::core::pod::scheduling::validate_node_selector;
 use crate::field_ref::FieldRef;
 use crate::resource::devices::{
-    ITEMS_MAX, attribute_name, bounded, unique, validate_binding_conditions, validate_pool_name, validate_taint,
+    ITEMS_MAX, attribute_name, bounded, unique, validate_binding_conditions, validate_pool_name,
+    validate_taint,
 };
 use crate::resource::request_policy::validate_request_policy;
 use crate::selectable_field::SelectableField;
@@ -27,8 +28,7 @@ const ATTRIBUTE_BYTES_MAX: usize = 64;
 const NODE_SELECTIONS: [&str; 3] = ["nodeName", "nodeSelector", "allNodes"];
 
 pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ResourceSlice>(|kind| {
-    kind
-        .generation(true)
+    kind.generation(true)
         .selectable_fields(["spec.nodeName", "spec.driver", "spec.pool.name"].map(SelectableField::new))
         .strategy(ResourceSliceStrategy)
 });
@@ -65,7 +65,9 @@ impl Strategy for ResourceSliceStrategy {
         }
         validate_counter_sets(&spec.get("sharedCounters"), COUNTER_SETS_MAX, "name", errors);
         let devices = spec.get("devices");
-        let is_large = |device: &FieldRef<'_>| !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty();
+        let is_large = |device: &FieldRef<'_>| {
+            !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
+        };
         let max = if devices.items().iter().any(is_large) { LARGE_DEVICES_MAX } else { DEVICES_MAX };
         for device in unique(&devices, max, "name", errors) {
             validate_device(&device, errors);
@@ -91,7 +93,9 @@ impl Strategy for ResourceSliceStrategy {
         if driver == driver.to_lowercase() {
             return Vec::new();
         }
-        vec![format!("spec.driver: driver names should be lowercase; {driver:?} contains uppercase characters")]
+        vec![format!(
+            "spec.driver: driver names should be lowercase; {driver:?} contains uppercase characters"
+        )]
     }
 
     fn columns(&self) -> Vec<Column> {

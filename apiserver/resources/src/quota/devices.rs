@@ -34,7 +34,8 @@ pub fn usage(
                 _ => option["count"].as_i64().unwrap_or(1),
             };
             let count = Quantity::from_i64(count, QuantityFormat::DecimalSi);
-            let mut names = vec![format!("{class}{CLASS_SUFFIX}"), format!("requests.{CLASS_RESOURCE_PREFIX}{class}")];
+            let mut names =
+                vec![format!("{class}{CLASS_SUFFIX}"), format!("requests.{CLASS_RESOURCE_PREFIX}{class}")];
             names.extend(extended_name(class).map(|name| format!("requests.{name}")));
             worst.raise_to(&names.into_iter().map(|name| (name, count)).collect());
         }

@@ -34,7 +34,12 @@ impl Evaluator {
 }
 
 /// Returns the usage of an object at the time of `request`.
-pub(super) async fn usage(resource: &GroupResource, object: &Value, request: &AdmissionRequest, view: &dyn View) -> Result<ResourceList, ApiError> {
+pub(super) async fn usage(
+    resource: &GroupResource,
+    object: &Value,
+    request: &AdmissionRequest,
+    view: &dyn View,
+) -> Result<ResourceList, ApiError> {
     Ok(match Evaluator::of(resource) {
         Evaluator::Pod => usage::of_pod(&pod(object), request.now.as_second()),
         Evaluator::ResourceClaim => resource_claim_usage(object, request, view).await?,
@@ -44,7 +49,11 @@ pub(super) async fn usage(resource: &GroupResource, object: &Value, request: &Ad
     })
 }
 
-async fn resource_claim_usage(claim: &Value, request: &AdmissionRequest, view: &dyn View) -> Result<ResourceList, ApiError> {
+async fn resource_claim_usage(
+    claim: &Value,
+    request: &AdmissionRequest,
+    view: &dyn View,
+) -> Result<ResourceList, ApiError> {
     let mut pod_usage = ResourceList::new();
     if let Some(owner) = object::controller_of(claim)
         && let Some(owner) = view.get("", "pods", &request.namespace, owner.name).await?
