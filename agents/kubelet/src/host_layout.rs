@@ -24,6 +24,9 @@ const RUNTIME_DIR: &str = "/run/xebec/containerd";
 const SOCKETS: [&str; 2] = ["/run/xebec/containerd/containerd.sock", "/run/containerd/containerd.sock"];
 const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 const CNI_BIN_DIR: &str = "/opt/cni/bin";
+/// The directories that are linked from `/var/lib/kubelet`. Device plugins outside pods look for the first there, and the
+/// runtime for the mounts that DRA drivers keep in the second.
+const LINKED_DIRS: [&str; 2] = [DEVICE_PLUGINS_DIR, "plugins"];
 const KUBEPODS: &str = "kubepods";
 /// The time for the previous process of this worker to stop its containerd and exit.
 const PREDECESSOR_WAIT: Duration = Duration::from_secs(20);
@@ -54,8 +57,10 @@ pub(crate) async fn claim(config: &mut KubeletConfig) -> Claims {
         claims.cgroups = claim_kubepods(config)
             .inspect_err(|error| tracing::warn!(%error, cgroup = config.cgroup_root, "not using kubepods"))
             .ok();
-        if let Err(error) = link_device_plugins(&config.root_dir) {
-            tracing::warn!(%error, path = ?device_plugins_link(), "only device plugins in pods can register");
+        for name in LINKED_DIRS {
+            if let Err(error) = link_dir(&config.root_dir, name) {
+                tracing::warn!(%error, path = ?link_path(name), "only pods can reach the worker's directory at this path");
+            }
         }
         if let Containerd::Managed(managed) = &mut config.containerd {
             managed.has_host_layout = true;
@@ -90,8 +95,8 @@ pub(crate) async fn release(config: &KubeletConfig) {
     if File::open(RUNTIME_DIR).is_ok_and(|dir| dir.try_lock().is_ok()) {
         let _ = fs::remove_dir(RUNTIME_DIR);
     }
-    if has_device_plugins_link(&config.root_dir) {
-        let _ = fs::remove_file(device_plugins_link());
+    for name in LINKED_DIRS.into_iter().filter(|name| has_link(&config.root_dir, name)) {
+        let _ = fs::remove_file(link_path(name));
         let _ = fs::remove_dir(UPSTREAM_ROOT_DIR);
     }
     if cni_owner() == Some(config.cni_data_dir()) {
@@ -135,20 +140,19 @@ pub(crate) fn unpublish_sockets() {
     }
 }
 
-/// Returns the directory in which device plugins that run outside pods look for the kubelet.
-fn device_plugins_link() -> PathBuf {
-    Path::new(UPSTREAM_ROOT_DIR).join(DEVICE_PLUGINS_DIR)
+fn link_path(name: &str) -> PathBuf {
+    Path::new(UPSTREAM_ROOT_DIR).join(name)
 }
 
-fn has_device_plugins_link(root_dir: &Path) -> bool {
-    let Ok(target) = fs::read_link(device_plugins_link()) else { return false };
-    root_dir.canonicalize().is_ok_and(|root| target == root.join(DEVICE_PLUGINS_DIR))
+fn has_link(root_dir: &Path, name: &str) -> bool {
+    let Ok(target) = fs::read_link(link_path(name)) else { return false };
+    root_dir.canonicalize().is_ok_and(|root| target == root.join(name))
 }
 
-/// Points [`device_plugins_link`] at the worker's own directory. Fails if it is that of another kubelet.
-fn link_device_plugins(root_dir: &Path) -> io::Result<()> {
-    let link = device_plugins_link();
-    let own = root_dir.canonicalize()?.join(DEVICE_PLUGINS_DIR);
+/// Points one of [`LINKED_DIRS`] at the worker's own directory. Fails if it is that of another kubelet.
+fn link_dir(root_dir: &Path, name: &str) -> io::Result<()> {
+    let link = link_path(name);
+    let own = root_dir.canonicalize()?.join(name);
     fs::create_dir_all(&own)?;
     match link.canonicalize() {
         Ok(target) if target == own => return Ok(()),

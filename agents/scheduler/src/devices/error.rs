@@ -28,6 +28,6 @@ pub(crate) enum DeviceError {
     NoDevices,
     #[error("cannot allocate all claims while resource pool {0} is incomplete or invalid")]
     Pool(String),
-    #[error("gave up trying to allocate devices; use fewer requests or simpler selectors")]
+    #[error("gave up trying to allocate devices; use fewer claims and requests, or simpler selectors")]
     TooComplex,
 }

@@ -23,6 +23,8 @@ use crate::snapshot::{Devices, NodeView, Resources};
 
 /// The time that a driver has to meet a device's binding conditions, as upstream.
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
+/// The most claims of one pod. Other pods wait while they are written.
+const CLAIMS_MAX: usize = 256;
 
 /// Returns whether a pod's placement may depend on claims, classes and slices.
 pub(crate) fn may_need_devices(pod: &Pod) -> bool {
@@ -71,6 +73,9 @@ impl PodDevices {
         inventory: impl FnOnce() -> Result<Inventory, DeviceError>,
         now: Timestamp,
     ) -> Result<PodDevices, DeviceError> {
+        if entries(&pod).len() > CLAIMS_MAX {
+            return Err(DeviceError::TooComplex);
+        }
         let mut memo = Memo::default();
         let mut allocated = Vec::new();
         let mut demands = Vec::new();

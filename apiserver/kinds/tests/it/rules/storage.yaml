@@ -102,7 +102,6 @@
       driverName: Forbidden: updates to driverName are forbidden.
       parameters: Forbidden: updates to parameters are forbidden.
 - kind: resource.k8s.io/v1 DeviceClass
-  state: stored but has no effect
   defaults: []
   invalid:
   - with: {spec: {selectors: [{}]}}
@@ -112,8 +111,15 @@
     errors: |
       spec.extendedResourceName: Invalid value: "plain": must be a valid extended resource name
   updates: []
+- kind: resource.k8s.io/v1 DeviceTaintRule
+  defaults: []
+  invalid:
+  - with: {spec: {deviceSelector: {driver: ""}, taint: {effect: null}}}
+    errors: |
+      spec.deviceSelector.driver: Required value
+      spec.taint.effect: Required value
+  updates: []
 - kind: resource.k8s.io/v1 ResourceClaim
-  state: stored but has no effect
   defaults:
   - given: {spec: {devices: {requests: [{exactly: {}}, {firstAvailable: [{allocationMode: All, tolerations: [{}]}]}]}}}
     becomes:
@@ -140,7 +146,6 @@
     errors: |
       spec: Invalid value: ...
 - kind: resource.k8s.io/v1 ResourceClaimTemplate
-  state: stored but has no effect
   defaults:
   - given: {spec: {spec: {devices: {requests: [{exactly: {}}]}}}}
     becomes: {spec: {spec: {devices: {requests: [{exactly: {allocationMode: ExactCount, count: 1}}]}}}}
@@ -153,7 +158,6 @@
     errors: |
       spec: Invalid value: ...
 - kind: resource.k8s.io/v1 ResourceSlice
-  state: stored but has no effect
   defaults: []
   invalid:
   - with: {spec: {nodeName: null, pool: {resourceSliceCount: 0}, devices: [{name: a}, {name: a}]}}
@@ -164,6 +168,20 @@
   - with: {spec: {devices: [{name: d, taints: [{key: a}]}]}}
     errors: |
       spec.devices[0].taints[0].effect: Required value
+  - with:
+      spec:
+        devices:
+        - name: d
+          allowMultipleAllocations: true
+          attributes: {firmware: {version: "1.0"}}
+          capacity: {rate: {value: "8", requestPolicy: {default: "3", validRange: {min: "2", step: "2"}}}}
+          consumesCounters: [{counterSet: gpu}]
+          bindingConditions: [Attached]
+    errors: |
+      spec.devices[0].attributes[firmware].version: Invalid value: "1.0": must be a string compatible with semver.org spec 2.0.0
+      spec.devices[0].capacity[rate].requestPolicy.validRange.step: Invalid value: "3": value is not a multiple of a given step (2) from (2)
+      spec.devices[0].consumesCounters[0].counters: Required value
+      spec.devices[0].bindingFailureConditions: Invalid value: ...
   updates:
   - with: {spec: {driver: other.example.com, nodeName: other, pool: {name: other}}}
     errors: |

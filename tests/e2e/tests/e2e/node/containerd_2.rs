@@ -31,8 +31,12 @@ pub(super) fn features() -> Result<()> {
         cdi_device_of_a_plugin_on_the_host(site, &kubectl)?;
         user_namespaces(site, &kubectl)?;
         kubectl.ok(&["delete", "pods", "--all", "--grace-period=1", "--timeout=60s"])?;
+        let links = || {
+            ["device-plugins", "plugins"].map(|name| Path::new("/var/lib/kubelet").join(name).is_symlink())
+        };
+        ensure!(links() == [true; 2], "a link is missing");
         site.tear_down(0)?;
-        ensure!(!Path::new("/var/lib/kubelet/device-plugins").is_symlink(), "the link was left behind");
+        ensure!(links() == [false; 2], "a link was left behind");
         Ok(())
     })
 }
