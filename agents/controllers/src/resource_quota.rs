@@ -315,6 +315,7 @@ mod tests {
         let claim =
             json!({"spec": {"storageClassName": "fast", "resources": {"requests": {"storage": "1Gi"}}}});
         Content {
+            devices: Resources::new(),
             pods: vec![
                 pod("a", "Running", json!({"containers": [container]})),
                 pod("b", "Pending", json!({"containers": [container], "priorityClassName": "high"})),

@@ -91,7 +91,9 @@ impl Api {
         let is_collection = path.ends_with("s")
             && self.get(&path).is_none()
             && parts.method == Method::GET
-            && ["/pods", "/nodes", "/services", "/namespaces"].iter().any(|kind| path.ends_with(kind));
+            && ["/pods", "/nodes", "/services", "/namespaces", "/resourceslices"]
+                .iter()
+                .any(|kind| path.ends_with(kind));
         match parts.method {
             Method::GET if is_collection && parts.uri.query().unwrap_or_default().contains("watch=true") => {
                 self.watch(&path)
