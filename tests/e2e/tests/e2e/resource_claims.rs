@@ -211,6 +211,7 @@ fn worker_restart() -> Result<()> {
     let cluster = Cluster::up(ONE_OF_EACH)?;
     let kubectl = install(&cluster, "gpu")?;
     let dir = tempfile::tempdir()?;
+    fs::create_dir(dir.path().join("gpu"))?;
     // The path of a socket must be short.
     std::os::unix::fs::symlink(
         cluster.worker_dir(NODE).join("plugins_registry"),
