@@ -5,6 +5,7 @@
 mod device_class;
 mod device_taint_rule;
 mod devices;
+mod request_policy;
 mod resource_claim;
 mod resource_claim_template;
 mod resource_slice;

@@ -12,18 +12,17 @@ use crate::resource::devices::{ITEMS_MAX, bounded, validate_configuration, valid
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<DeviceClass>(|kind| {
-    kind.not_enforced("dynamic resource allocation is not implemented")
-        .generation(true)
-        .strategy(DeviceClassStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<DeviceClass>(|kind| kind.generation(true).strategy(DeviceClassStrategy));
 
 struct DeviceClassStrategy;
 
 impl Strategy for DeviceClassStrategy {
-    fn validate(&self, object: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+    fn validate(&self, object: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
         let spec = object.get("spec");
-        validate_selectors(&spec.get("selectors"), errors);
+        if old.is_none_or(|old| old.get2("spec", "selectors").value != spec.get("selectors").value) {
+            validate_selectors(&spec.get("selectors"), errors);
+        }
         for configuration in bounded(&spec.get("config"), ITEMS_MAX, errors) {
             validate_configuration(&configuration, errors);
         }
@@ -31,6 +30,10 @@ impl Strategy for DeviceClassStrategy {
         if !name.is_absent() && !is_extended(name.text()) {
             name.invalid(errors, "must be a valid extended resource name");
         }
+    }
+
+    fn validation_is_expensive(&self) -> bool {
+        true
     }
 
     fn columns(&self) -> Vec<Column> {

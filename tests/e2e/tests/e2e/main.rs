@@ -41,6 +41,7 @@ mod node;
 mod pod_continuity;
 mod power_loss;
 mod recover;
+mod resource_claims;
 mod runtimes;
 mod secrets_encryption;
 mod startup_errors;
@@ -96,6 +97,7 @@ fn main() -> ExitCode {
         Group::new(pod_continuity::SCENARIOS),
         Group::new(node::SCENARIOS),
         Group::new(devices::SCENARIOS),
+        Group::new(resource_claims::SCENARIOS),
         Group::new(ha::SCENARIOS),
         Group::new(etcdctl::SCENARIOS),
         Group::new(store_flags::SCENARIOS),
@@ -134,6 +136,7 @@ fn main() -> ExitCode {
         Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(node::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(resource_claims::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(succession::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(upgrade::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
