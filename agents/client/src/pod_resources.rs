@@ -82,6 +82,16 @@ pub fn total(pod: &Pod, section: Section) -> Resources {
     to_integers(resources::pod::total(&TypedPodSpec(spec), section))
 }
 
+/// Returns the same as quantities, in the form in which the API server stores them.
+pub fn total_quantities(spec: &PodSpec, section: Section) -> BTreeMap<String, Quantity> {
+    let totals = resources::pod::total(&TypedPodSpec(spec), section).into_iter().map(|(name, total)| {
+        // A binary sum that has no suffix is read back as a decimal one, which may have.
+        let stored = crate::quantity::parse(&total.to_string()).unwrap_or(total);
+        (name, Quantity(stored.to_string()))
+    });
+    totals.collect()
+}
+
 /// Returns the pod's total requests, plus one of the node's `pods`.
 pub fn requests(pod: &Pod) -> Resources {
     let mut total = total(pod, Section::Requests);

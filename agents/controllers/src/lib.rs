@@ -40,6 +40,7 @@ pub mod resource_quota;
 pub mod root_ca_publisher;
 pub mod service_account;
 pub mod service_account_token;
+pub mod service_cidrs;
 pub mod statefulset;
 pub mod taint_eviction;
 pub mod ttl_after_finished;
@@ -100,6 +101,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
         Arc::new(replicaset::ReplicationControllerController::new(informers)),
         Arc::new(deployment::DeploymentController::new(informers)),
         Arc::new(node_ipam::NodeIpamController::new(informers, &pod_cidr, node_mask, &service_cidr)),
+        Arc::new(service_cidrs::ServiceCidrController::new(informers)),
         Arc::new(node_lifecycle::NodeLifecycleController::new(informers, node_monitor_grace)),
         Arc::new(fenced_pods::FencedPodsController::new(informers)),
         Arc::new(taint_eviction::TaintEvictionController::new(informers)),

@@ -129,7 +129,8 @@ impl Cri {
     pub(crate) async fn ready(&self) -> Result<Readiness, CriError> {
         let request = cri::StatusRequest { verbose: false };
         let response = call("status", STATUS_TIMEOUT, self.runtime.clone().status(request)).await?;
-        let mut readiness = Readiness::default();
+        let has_strict_groups = response.features.is_some_and(|features| features.supplemental_groups_policy);
+        let mut readiness = Readiness { has_strict_groups, ..Readiness::default() };
         for handler in response.runtime_handlers {
             readiness.handlers.insert(handler.name, handler.features.unwrap_or_default());
         }
@@ -399,6 +400,8 @@ pub(crate) struct Readiness {
     pub(crate) network: Option<String>,
     /// What each runtime handler can do. The default one has an empty name. containerd 1.x reports none.
     pub(crate) handlers: BTreeMap<String, cri::RuntimeHandlerFeatures>,
+    /// Whether the runtime can leave out the groups that an image gives its user.
+    pub(crate) has_strict_groups: bool,
 }
 
 pub(crate) fn image_spec(name: &str) -> cri::ImageSpec {

@@ -27,6 +27,13 @@ pub(crate) static PREEMPTIONS: Metric<Gauge, 1> = Metric::new(
     Gauge::default,
 );
 
+pub(crate) static TERMINATED_CONTAINERS: Metric<Counter, 3> = Metric::new(
+    "kubelet_terminated_containers",
+    "Containers that have exited.",
+    ["container_type", "exit_code", "reason"],
+    Counter::default,
+);
+
 pub(crate) static POD_START_DURATION: Metric<Histogram, 0> = Metric::new(
     "kubelet_pod_start_duration_seconds",
     "Time from first seeing a pod until it runs.",

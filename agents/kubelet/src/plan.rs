@@ -15,7 +15,7 @@ use crate::backoff::{after, format_delay};
 use crate::plan::sync_state::SyncState;
 use crate::pod::ephemeral;
 use crate::pod::identity::{PodIdentity, container_hash};
-use crate::pod::spec::{is_sidecar, is_terminal};
+use crate::pod::spec::{all_containers, is_sidecar, is_terminal};
 use crate::pod::start_failure::Waiting;
 use crate::prober::manager::ProbeKind;
 use crate::resize::{ResizeAction, resize_action};
@@ -160,6 +160,40 @@ fn matching_rule(container: &Spec, exit_code: i32) -> Option<&str> {
     container.restart_policy_rules.iter().flatten().find(fits).map(|rule| rule.action.as_str())
 }
 
+/// Returns whether any container has a `RestartAllContainers` rule.
+pub(crate) fn can_restart_all(pod: &PodSpec) -> bool {
+    let mut rules = all_containers(pod).flat_map(|spec| spec.restart_policy_rules.iter().flatten());
+    rules.any(|rule| rule.action == RESTART_ALL)
+}
+
+/// Returns the container whose exit matches a `RestartAllContainers` rule.
+pub(crate) fn restart_trigger<'a>(
+    pod: &'a PodSpec,
+    observed: &'a Observed,
+) -> Option<(&'a Spec, &'a Container, &'a Exit)> {
+    all_containers(pod).find_map(|spec| {
+        let container = observed.newest_in(&observed.ready_sandbox()?.id, &spec.name)?;
+        let exit = container.exit()?;
+        if matching_rule(spec, exit.code) != Some(RESTART_ALL) {
+            return None;
+        }
+        // The sidecars of a pod that has finished are stopped, which must not start it again.
+        let was_stopped = is_sidecar(spec) && finished_at(pod, observed).is_some_and(|at| at < exit.at);
+        (!was_stopped).then_some((spec, container, exit))
+    })
+}
+
+/// Returns when the last main container exited permanently, or an init container failed permanently.
+fn finished_at(pod: &PodSpec, observed: &Observed) -> Option<Timestamp> {
+    let ended =
+        |spec: &Spec| observed.newest(&spec.name)?.exit().filter(|exit| !restarts(pod, spec, exit.code));
+    if pod.containers.iter().all(|spec| observed.newest(&spec.name).is_none()) {
+        let inits = pod.init_containers.iter().flatten().filter(|spec| !is_sidecar(spec));
+        return inits.filter_map(ended).find(|exit| exit.code != 0).map(|exit| exit.at);
+    }
+    pod.containers.iter().try_fold(Timestamp::MIN, |last, spec| Some(last.max(ended(spec)?.at)))
+}
+
 struct Planner<'a> {
     pod: &'a Pod,
     spec: &'a PodSpec,
@@ -242,24 +276,8 @@ impl Planner<'_> {
         running().map(stop).collect()
     }
 
-    /// Returns whether all main containers have exited permanently, or an init container has failed
-    /// permanently.
     fn is_done(&self) -> bool {
-        let ended = |spec: &Spec| {
-            let exit = self.observed.newest(&spec.name).and_then(Container::exit);
-            exit.filter(|exit| !restarts(self.spec, spec, exit.code)).map(|exit| exit.code)
-        };
-        if !self.main_created()
-            && self.inits().iter().any(|spec| !is_sidecar(spec) && ended(spec).is_some_and(|code| code != 0))
-        {
-            return true;
-        }
-        !self.spec.containers.is_empty() && self.spec.containers.iter().all(|spec| ended(spec).is_some())
-    }
-
-    /// Returns whether any main container has been created, which implies that initialization is complete.
-    fn main_created(&self) -> bool {
-        self.spec.containers.iter().any(|spec| self.observed.newest(&spec.name).is_some())
+        finished_at(self.spec, self.observed).is_some() && restart_trigger(self.spec, self.observed).is_none()
     }
 
     fn sync(&self) -> Plan {
@@ -275,7 +293,7 @@ impl Planner<'_> {
             plan.ops.push(Op::CreateSandbox { attempt: last.map_or(0, |attempt| attempt + 1) });
             return plan;
         };
-        if self.restart_all(&sandbox.id, &mut plan) || self.resize(&sandbox.id, &mut plan) {
+        if self.restart_all(&mut plan) || self.resize(&sandbox.id, &mut plan) {
             return plan;
         }
         self.collect_garbage(&sandbox.id, &mut plan);
@@ -291,18 +309,13 @@ impl Planner<'_> {
     /// Applies a `RestartAllContainers` rule by stopping and removing all containers, so that the pod
     /// restarts in the same sandbox. The triggering container is removed last. Returns whether such a rule
     /// matched.
-    fn restart_all(&self, sandbox: &str, plan: &mut Plan) -> bool {
-        let mut specs = self.inits().iter().chain(&self.spec.containers);
-        let trigger = specs.find_map(|spec| {
-            let container = self.observed.newest_in(sandbox, &spec.name)?;
-            let exit = container.exit()?;
-            (matching_rule(spec, exit.code) == Some(RESTART_ALL)).then_some((spec, container, exit))
-        });
-        let Some((spec, triggering, exit)) = trigger else { return false };
+    fn restart_all(&self, plan: &mut Plan) -> bool {
+        let Some((spec, triggering, exit)) = restart_trigger(self.spec, self.observed) else { return false };
         if self.in_backoff(spec, triggering, exit, plan) {
             return true;
         }
-        plan.ops = self.stops(self.grace());
+        // As upstream, there is no grace period: the rule is for a quick restart.
+        plan.ops = self.stops(Duration::ZERO);
         if plan.ops.is_empty() {
             let others = self.observed.containers.iter().filter(|container| container.id != triggering.id);
             let all = others.chain([triggering]);
@@ -321,10 +334,11 @@ impl Planner<'_> {
             plan.resync_by(*until);
             return false;
         }
-        let sidecars = self.inits().iter().filter(|spec| is_sidecar(spec)).map(|spec| (spec, Kind::Sidecar));
+        let inits =
+            self.inits().iter().map(|spec| (spec, if is_sidecar(spec) { Kind::Sidecar } else { Kind::Init }));
         let mains = self.spec.containers.iter().map(|spec| (spec, Kind::Main));
         let (mut containers, mut to_restart) = (Vec::new(), Vec::new());
-        for (spec, kind) in sidecars.chain(mains) {
+        for (spec, kind) in inits.chain(mains) {
             let container = self.observed.newest_in(sandbox, &spec.name);
             let Some(container) = container.filter(|container| container.is_running()) else { continue };
             match resize.actuated.spec.as_ref().map(|actuated| resize_action(actuated, self.spec, spec)) {
@@ -535,8 +549,10 @@ impl Planner<'_> {
         let all = status.into_iter().flat_map(|status| {
             [&status.init_container_statuses, &status.container_statuses].into_iter().flatten().flatten()
         });
-        let reported = all.filter(|reported| reported.name == name && reported.container_id.is_some());
-        reported.map(|reported| u32::try_from(reported.restart_count).unwrap_or(0) + 1).max().unwrap_or(0)
+        let attempts = all.filter(|reported| reported.name == name).map(|reported| {
+            u32::try_from(reported.restart_count).unwrap_or(0) + u32::from(reported.container_id.is_some())
+        });
+        attempts.max().unwrap_or(0)
     }
 
     /// Container garbage collection: keeps the two newest instances of each container (the second serves

@@ -16,6 +16,7 @@ mod exposition;
 pub(crate) mod listener;
 mod logs;
 mod metrics;
+mod node_logs;
 mod port_forward;
 mod query;
 mod resource_metrics;

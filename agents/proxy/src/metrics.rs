@@ -53,3 +53,8 @@ pub(crate) fn record_sync(duration: Duration) {
     SYNC_DURATION.with(IPV4).observe(duration.as_secs_f64());
     LAST_SYNC.with(IPV4).set(unix_seconds());
 }
+
+/// Returns the time of the last successful sync in Unix seconds, or 0 if there was none.
+pub(crate) fn last_sync() -> i64 {
+    LAST_SYNC.with(IPV4).get() as i64
+}

@@ -15,7 +15,7 @@ use component_base::{Backoff, Impact, Job, Task};
 use futures::future::OptionFuture;
 use hickory_proto::rr::Name;
 use network::netlink::Seen;
-use network::{LinkError, Links, NetworkChanges, Subnet};
+use network::{LinkError, Links, NetworkChanges, Subnet, sysctl};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -255,6 +255,10 @@ impl Syncer {
             match done.inspect_err(|_| metrics::record_failure()) {
                 Ok(()) => {
                     task.succeed();
+                    // The sysctls may not exist until rules have made the kernel load conntrack.
+                    if installed.is_none() && !self.config.replaced.services {
+                        set_conntrack_timeouts();
+                    }
                     backoff.reset();
                     metrics::record_sync(started.elapsed());
                     clear_stale_conntrack(installed.as_ref().unwrap_or(&Ruleset::default()), &wanted);
@@ -448,6 +452,19 @@ fn api_service() -> ObjectKey {
 /// Returns the node's topology zone.
 fn zone(node: &Node) -> Option<&str> {
     node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone").map(String::as_str)
+}
+
+/// Applies kube-proxy's timeouts where the administrator has left the kernel's. With those, a half-closed connection
+/// loses its translation after a minute of silence, and an abandoned one keeps its entry for five days.
+fn set_conntrack_timeouts() {
+    for (state, default, seconds) in [("close_wait", "60", "3600"), ("established", "432000", "86400")] {
+        let name = format!("net.netfilter.nf_conntrack_tcp_timeout_{state}");
+        if sysctl::get(None, &name).is_ok_and(|current| current == default)
+            && let Err(error) = sysctl::set(None, &name, seconds)
+        {
+            tracing::warn!(%error, "failed to set a conntrack timeout");
+        }
+    }
 }
 
 /// Deletes stale UDP conntrack entries. On failure they expire once their client stops sending.

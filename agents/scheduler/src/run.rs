@@ -368,6 +368,7 @@ impl Scheduler {
         if !has_message(pod, message) {
             patch["conditions"] = json!([{
                 "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
+                "observedGeneration": pod.metadata.generation,
                 "message": message, "lastTransitionTime": now_seconds(),
             }]);
         }

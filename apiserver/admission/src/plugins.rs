@@ -11,6 +11,7 @@ mod limit_ranger;
 mod namespace_lifecycle;
 pub(crate) mod node_restriction;
 mod persistent_volume_claim_resize;
+mod pod_resize_validator;
 pub(crate) mod pod_security;
 mod pod_topology_labels;
 pub(crate) mod priority;
@@ -44,6 +45,7 @@ pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
         Arc::new(certificate_approval::CertificateApproval),
         Arc::new(certificate_signing::CertificateSigning),
         Arc::new(certificate_subject_restriction::CertificateSubjectRestriction),
+        Arc::new(pod_resize_validator::PodResizeValidator),
         Arc::new(resource_quota::ResourceQuota),
     ]
 }

@@ -3,6 +3,7 @@
 //!
 //! Admitted pods are recorded under the same lock, so concurrent admissions cannot overcommit the node.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +29,7 @@ use crate::resize::{ResourceState, from_status};
 const NODES_WAIT: Duration = Duration::from_secs(10);
 
 const NODE_AFFINITY: &str = "NodeAffinity";
+const NO_STRICT_GROUPS: &str = "SupplementalGroupsPolicyNotSupported";
 /// Condition reason of a resize that does not currently fit.
 pub(crate) const DEFERRED: &str = "Deferred";
 
@@ -35,6 +37,8 @@ pub(crate) const DEFERRED: &str = "Deferred";
 #[derive(Default)]
 pub(crate) struct AdmittedPods {
     pods: Mutex<HashMap<String, Arc<Pod>>>,
+    /// The pods whose resize is deferred, with their desired resources, in the order in which they get room.
+    deferred: Mutex<Vec<Arc<Pod>>>,
     /// Whether the pods started by a previous kubelet have been added.
     is_complete: AtomicBool,
 }
@@ -65,6 +69,12 @@ impl AdmittedPods {
     /// Releases the resources of a terminated pod.
     pub(crate) fn remove(&self, uid: &str) {
         self.pods.lock().remove(uid);
+        self.withdraw_resize(uid);
+    }
+
+    /// Gives up a pod's place among the deferred resizes.
+    pub(crate) fn withdraw_resize(&self, uid: &str) {
+        self.deferred.lock().retain(|pod| pod.metadata.uid.as_deref() != Some(uid));
     }
 
     pub(crate) fn contains(&self, uid: &str) -> bool {
@@ -81,15 +91,7 @@ impl AdmittedPods {
 
     /// Admits a pod if it fits alongside the other admitted pods.
     fn admit(&self, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
-        let mut pods = self.pods.lock();
-        let own = uid(pod);
-        let others: Vec<&Pod> =
-            pods.iter().filter(|(uid, _)| **uid != own).map(|(_, pod)| pod.as_ref()).collect();
-        let rejection = rejection(pod, &others, node);
-        if rejection.is_none() {
-            pods.insert(own, pod.clone());
-        }
-        rejection
+        allocate(&mut self.pods.lock(), pod, node)
     }
 
     /// Admits a critical pod for which only resources are lacking, in place of the pods that it returns.
@@ -110,11 +112,47 @@ impl AdmittedPods {
         Ok(victims.iter().filter_map(|uid| pods.remove(uid)).collect())
     }
 
-    /// Allocates an admitted pod's desired resources if they fit.
+    /// Allocates an admitted pod's desired resources if they fit beside the deferred resizes that precede it: those of
+    /// a higher priority, then those of Guaranteed pods, then the older ones.
     fn resize(&self, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
-        infeasible(pod, node)
-            .or_else(|| Some(Rejection { reason: DEFERRED.to_owned(), ..self.admit(pod, node)? }))
+        let own = uid(pod);
+        if let Some(rejection) = infeasible(pod, node) {
+            self.withdraw_resize(&own);
+            return Some(rejection);
+        }
+        let mut pods = self.pods.lock();
+        let mut deferred = self.deferred.lock();
+        match deferred.iter_mut().find(|other| uid(other) == own) {
+            Some(known) => *known = pod.clone(),
+            None => deferred.push(pod.clone()),
+        }
+        let rank =
+            |spec: &PodSpec| (spec.priority.unwrap_or(0), pod_resources::qos_class(spec) == "Guaranteed");
+        deferred.sort_by_key(|pod| Reverse(pod.spec.as_ref().map(rank)));
+        // The others' workers allocate for themselves, so their room is only kept free.
+        let mut promised = pods.clone();
+        for earlier in deferred.iter().take_while(|other| uid(other) != own) {
+            allocate(&mut promised, earlier, node);
+        }
+        if let Some(rejection) = allocate(&mut promised, pod, node).or_else(|| allocate(&mut pods, pod, node))
+        {
+            return Some(Rejection { reason: DEFERRED.to_owned(), ..rejection });
+        }
+        deferred.retain(|other| uid(other) != own);
+        None
     }
+}
+
+/// Adds or replaces `pod` if it fits beside the other `pods`.
+fn allocate(pods: &mut HashMap<String, Arc<Pod>>, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
+    let own = uid(pod);
+    let others: Vec<&Pod> =
+        pods.iter().filter(|(uid, _)| **uid != own).map(|(_, pod)| pod.as_ref()).collect();
+    let rejection = rejection(pod, &others, node);
+    if rejection.is_none() {
+        pods.insert(own, pod.clone());
+    }
+    rejection
 }
 
 fn uid(pod: &Pod) -> String {
@@ -200,7 +238,7 @@ impl FitAdmission {
 /// Returns whether a rejection depends on Node fields that come from the API and may be stale in the cache.
 fn depends_on_cached_node(rejection: &Rejection) -> bool {
     let resource = rejection.reason.strip_prefix("OutOf");
-    rejection.reason == NODE_AFFINITY || resource.is_some_and(is_extended)
+    matches!(rejection.reason.as_str(), NODE_AFFINITY | NO_STRICT_GROUPS) || resource.is_some_and(is_extended)
 }
 
 /// Returns why a pod does not fit alongside `others`, or `None` if it does.
@@ -219,9 +257,11 @@ fn rejection(pod: &Pod, others: &[&Pod], node: &Node) -> Option<Rejection> {
         );
     }
     let groups = spec.security_context.as_ref().and_then(|s| s.supplemental_groups_policy.as_deref());
-    if groups == Some("Strict") {
+    let can_be_strict =
+        node.status.as_ref().and_then(|status| status.features.as_ref()?.supplemental_groups_policy);
+    if groups == Some("Strict") && can_be_strict != Some(true) {
         let message = "SupplementalGroupsPolicy=Strict is not supported in this node";
-        return rejected("SupplementalGroupsPolicyNotSupported", message.to_owned());
+        return rejected(NO_STRICT_GROUPS, message.to_owned());
     }
     if let Some(Shortage { resource, requested, used, capacity }) = shortages(pod, others, node).first() {
         let message = format!(
@@ -423,5 +463,23 @@ mod tests {
         check(&admitted, &pod("f", port.clone()), None);
         let ports = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
         check(&admitted, &pod("g", port), Some(("NodePorts", ports)));
+    }
+
+    #[test]
+    fn freed_room_goes_to_the_deferred_resize_of_the_highest_priority() {
+        let admitted = AdmittedPods::default();
+        for (name, cpu) in [("large", "1500m"), ("low", "100m"), ("high", "100m")] {
+            check(&admitted, &pod(name, requesting("cpu", cpu)), None);
+        }
+        let grows = |name: &str, priority: i32| {
+            let mut spec = requesting("cpu", "1500m");
+            spec["priority"] = json!(priority);
+            admitted.resize(&pod(name, spec), &node()).is_none()
+        };
+        assert!(!grows("low", 0) && !grows("high", 1));
+        admitted.remove("large");
+        assert!(!grows("low", 0));
+        admitted.withdraw_resize("high");
+        assert!(grows("low", 0));
     }
 }

@@ -7,7 +7,7 @@ use crate::admission::Rejection;
 use crate::pod::spec::all_containers;
 
 /// The safe sysctls, which are namespaced and cannot affect the node or other pods.
-const SAFE_SYSCTLS: [&str; 12] = [
+const SAFE_SYSCTLS: [&str; 14] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.tcp_syncookies",
@@ -20,6 +20,8 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_keepalive_probes",
     "net.ipv4.tcp_rmem",
     "net.ipv4.tcp_wmem",
+    "net.ipv4.tcp_slow_start_after_idle",
+    "net.ipv4.tcp_notsent_lowat",
 ];
 
 /// Returns why the node cannot meet the pod's security settings, or `None` if it can.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use client::k8s_openapi::api::core::v1::{
-    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
+    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
     NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo, Taint,
 };
 use client::k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -24,6 +24,12 @@ use crate::node::routes::LINK_ANNOTATION;
 const VERSION: &str = "v1.36.0";
 /// Maximum number of images in the status, largest first, as upstream.
 const IMAGES_MAX: usize = 50;
+/// Upstream's scheduler places a pod that uses one of these only on a node that declares it (KEP-5328). Sorted.
+const DECLARED_FEATURES: [&str; 3] = [
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
 
 /// Builds the Node to register, initially not ready.
 pub(crate) fn object(
@@ -131,6 +137,12 @@ pub(crate) fn status(
             ..NodeSystemInfo::default()
         }),
         runtime_handlers: seen.readiness.as_ref().ok().map(runtime_handlers),
+        features: seen
+            .readiness
+            .as_ref()
+            .ok()
+            .map(|runtime| NodeFeatures { supplemental_groups_policy: Some(runtime.has_strict_groups) }),
+        declared_features: Some(DECLARED_FEATURES.map(str::to_owned).into()),
         images: Some(image_list(&seen.images)),
         ..NodeStatus::default()
     }

@@ -57,6 +57,7 @@ pub(crate) fn container(name: &str, attempt: u32, state: State) -> Container {
         message_file: None,
         message_from_log: false,
         recursive_read_only: Vec::new(),
+        user: None,
     }
 }
 
@@ -258,7 +259,7 @@ fn restart_all_containers_rule_restarts_the_pod() {
         observed(true, vec![container("c", 0, c), container("d", 0, d), container("i", 0, exited(0))])
     };
     check(&pod, &all(exited(1), State::Running), &sync_state, 0, "");
-    check(&pod, &all(exited(42), State::Running), &sync_state, 0, "stop d0 30");
+    check(&pod, &all(exited(42), State::Running), &sync_state, 0, "stop d0 0");
     check(&pod, &all(exited(42), exited(143)), &sync_state, 0, "remove d0, remove i0, remove c0");
     check(&pod, &observed(true, vec![]), &sync_state, 0, "start i 0");
     sync_state.restart_backoff.next("c", at(0));

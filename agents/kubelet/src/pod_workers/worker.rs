@@ -126,6 +126,7 @@ pub(crate) struct Worker {
     sync_state: SyncState,
     probes: ProbeManager,
     probe_results: mpsc::Receiver<ProbeResult>,
+    created_at: Timestamp,
     terminating_since: Option<Timestamp>,
     status_manager: StatusManager,
     /// Reported waiting reasons, by container name.
@@ -179,6 +180,7 @@ impl Worker {
             sync_state: SyncState::default(),
             probes,
             probe_results,
+            created_at: Timestamp::now(),
             terminating_since: None,
             status_manager: StatusManager::default(),
             waiting: BTreeMap::new(),
@@ -212,6 +214,9 @@ impl Worker {
             self.report_address(&desired.pod, &observed);
             self.adopt(&desired, &observed).await;
             self.allocate(&mut desired);
+            if self.sync_state.resize_rejection.is_none() {
+                self.shared.admitted.withdraw_resize(uid(&desired.pod));
+            }
             self.check_deadline(&desired.pod, now);
             self.check_eviction(&desired.pod);
             self.update_container_state(&observed);
@@ -435,6 +440,11 @@ impl Worker {
                 let message =
                     termination_message(container, exit.code).unwrap_or_else(|| exit.message.clone());
                 self.sync_state.termination_messages.insert(container.id.clone(), message);
+                // An earlier kubelet has counted the earlier ones.
+                if exit.at >= self.created_at {
+                    let kind = container_type(&self.desired.borrow().pod, &container.name);
+                    metrics::TERMINATED_CONTAINERS.with([kind, &exit.code.to_string(), &exit.reason]).inc();
+                }
             }
         }
     }
@@ -871,12 +881,12 @@ impl Worker {
     }
 
     fn on_probe_result(&mut self, result: ProbeResult) {
-        let ProbeResult { container_id: id, kind, verdict, failure } = result;
+        let ProbeResult { container_id: id, kind, verdict, event } = result;
         let pod = self.desired.borrow().pod.clone();
         let container = self.probed_name(&pod, &id);
-        if let Some(failure) = failure {
+        if let Some((reason, message)) = event {
             let object_ref = container_ref(&pod, &container);
-            self.node.events.warning(object_ref, "Unhealthy", format!("{} probe {failure}", kind.name()));
+            self.node.events.warning(object_ref, reason, format!("{} probe {message}", kind.name()));
         }
         match (kind, verdict) {
             (ProbeKind::Startup, Some(true)) => {
@@ -1102,7 +1112,7 @@ impl Worker {
 
 /// Returns how long the status update may be deferred, or `None` if these are not a new pod's first steps.
 fn status_delay(observed: &Observed, ops: &[Op]) -> Option<Duration> {
-    let is_start = |op: &Op| matches!(op, Op::StartContainer { .. });
+    let is_start = |op: &Op| matches!(op, Op::StartContainer { attempt: 0, .. });
     match ops {
         [Op::CreateSandbox { attempt: 0 }] => Some(SANDBOX_STATUS_DELAY),
         [_, ..] if observed.containers.is_empty() && ops.iter().all(is_start) => {
@@ -1116,6 +1126,15 @@ async fn deletion_requested(desired: &mut watch::Receiver<DesiredPod>) {
     let ends = |desired: &DesiredPod| desired.gone || desired.pod.metadata.deletion_timestamp.is_some();
     if desired.wait_for(ends).await.is_err() {
         std::future::pending::<()>().await;
+    }
+}
+
+/// Returns the `container_type` label of a container.
+fn container_type(pod: &Pod, name: &str) -> &'static str {
+    match &pod.spec {
+        Some(spec) if spec.containers.iter().any(|one| one.name == name) => "container",
+        Some(spec) if spec.init_containers.iter().flatten().any(|one| one.name == name) => "init_container",
+        _ => "ephemeral_container",
     }
 }
 

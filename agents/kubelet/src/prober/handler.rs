@@ -40,6 +40,9 @@ pub(crate) enum HandlerError {
     /// It could not run, as when the runtime is down, which says nothing about the container.
     #[error("{0}")]
     Unknown(String),
+    /// It got a redirect that it does not follow, with this body. The probe passes, but has checked little.
+    #[error("Probe terminated redirects, Response body: {0}")]
+    Redirected(String),
 }
 
 impl Action {
@@ -174,11 +177,12 @@ impl Action {
         for _ in 0..REDIRECTS_MAX {
             let Action::Http { path, tls, headers, .. } = &at else { break };
             let response = get(&at.address(), *tls, path, headers).await;
-            let (status, location) =
+            let Reply { status, location, body } =
                 response.map_err(|error| Failed(format!("Get {:?}: {error}", at.url())))?;
             match location.and_then(|location| at.redirected(&location)) {
                 Some(next) if (300..400).contains(&status) => at = next,
-                _ if any_status || (200..400).contains(&status) => return Ok(()),
+                _ if any_status || (200..300).contains(&status) => return Ok(()),
+                _ if (300..400).contains(&status) => return Err(HandlerError::Redirected(body)),
                 _ => return Err(Failed(format!("HTTP probe failed with statuscode: {status}"))),
             }
         }
@@ -255,13 +259,19 @@ fn port(port: &IntOrString, container: &Container) -> Result<u16, HandlerError> 
         .ok_or_else(|| Unknown(format!("invalid port number: {number}")))
 }
 
-/// Sends a GET request and returns the status code and the `Location` header.
+struct Reply {
+    status: u16,
+    location: Option<String>,
+    /// Empty if it is too long.
+    body: String,
+}
+
 async fn get(
     address: &str,
     is_https: bool,
     path: &str,
     headers: &[(String, String)],
-) -> Result<(u16, Option<String>), BoxError> {
+) -> Result<Reply, BoxError> {
     let stream = if is_https {
         // As upstream, probes check availability, not identity.
         let tls = ClientTls { trust: Trust::Insecure, identity: None }.http1_config()?;
@@ -280,8 +290,11 @@ async fn get(
         transport::client::send_over(stream, request.body(Body::default())?).await?.into_parts();
     let location = head.headers.get(http::header::LOCATION).and_then(|value| value.to_str().ok());
     // Drain the body so that the server does not see a reset. Exceeding the limit is not an error.
-    let _ = Limited::new(body, BODY_BYTES_MAX).collect().await;
-    Ok((head.status.as_u16(), location.map(str::to_owned)))
+    let body = match Limited::new(body, BODY_BYTES_MAX).collect().await {
+        Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        Err(_) => String::new(),
+    };
+    Ok(Reply { status: head.status.as_u16(), location: location.map(str::to_owned), body })
 }
 
 /// Calls `grpc.health.v1.Health/Check`. The request is a string and the response an enum, each in field 1,

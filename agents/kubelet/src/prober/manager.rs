@@ -40,8 +40,8 @@ pub(crate) struct ProbeResult {
     pub(crate) kind: ProbeKind,
     /// The new verdict, if this attempt crossed the success or failure threshold.
     pub(crate) verdict: Option<bool>,
-    /// Event message for an unsuccessful attempt.
-    pub(crate) failure: Option<String>,
+    /// The reason and message of the event for an attempt that was not a plain success.
+    pub(crate) event: Option<(&'static str, String)>,
 }
 
 /// Counts consecutive successes and failures against a probe's thresholds.
@@ -179,19 +179,24 @@ async fn repeat(cri: Cri, target: Target, delay: Duration, results: mpsc::Sender
             Err(error) => Err(error.clone()),
         };
         attempts.count(match result {
-            Ok(()) => "successful",
+            Ok(()) | Err(HandlerError::Redirected(_)) => "successful",
             Err(HandlerError::Failed(_)) => "failed",
             Err(HandlerError::Unknown(_)) => "unknown",
         });
-        let (verdict, failure) = match result {
+        let (verdict, event) = match result {
             Ok(()) => (counter.count(true), None),
-            Err(HandlerError::Failed(output)) => (counter.count(false), Some(format!("failed: {output}"))),
+            Err(HandlerError::Failed(output)) => {
+                (counter.count(false), Some(("Unhealthy", format!("failed: {output}"))))
+            }
+            Err(warning @ HandlerError::Redirected(_)) => {
+                (counter.count(true), Some(("ProbeWarning", format!("warning: {warning}"))))
+            }
             Err(HandlerError::Unknown(error)) => {
-                (None, Some(format!("errored and resulted in unknown state: {error}")))
+                (None, Some(("Unhealthy", format!("errored and resulted in unknown state: {error}"))))
             }
         };
-        if verdict.is_some() || failure.is_some() {
-            let probe_result = ProbeResult { container_id: container_id.clone(), kind, verdict, failure };
+        if verdict.is_some() || event.is_some() {
+            let probe_result = ProbeResult { container_id: container_id.clone(), kind, verdict, event };
             if results.send(probe_result).await.is_err() {
                 return;
             }
@@ -221,7 +226,7 @@ mod tests {
         let (mut verdict, mut failures) = (None, 0);
         while let Some(probe_result) = found.recv().await {
             verdict = verdict.or(probe_result.verdict);
-            failures += usize::from(probe_result.failure.is_some());
+            failures += usize::from(probe_result.event.is_some());
         }
         (verdict, failures)
     }

@@ -57,6 +57,7 @@ pub(crate) fn sandbox(
             .and_then(|s| s.run_as_group)
             .map(|value| cri::Int64Value { value }),
         supplemental_groups: supplemental_groups(security),
+        supplemental_groups_policy: groups_policy(security).into(),
         privileged,
         seccomp: Some(cri::SecurityProfile {
             profile_type: cri::security_profile::ProfileType::RuntimeDefault.into(),
@@ -204,6 +205,13 @@ fn supplemental_groups(security: Option<&PodSecurityContext>) -> Vec<i64> {
     own.chain(security.and_then(|security| security.fs_group)).collect()
 }
 
+fn groups_policy(security: Option<&PodSecurityContext>) -> cri::SupplementalGroupsPolicy {
+    match security.and_then(|security| security.supplemental_groups_policy.as_deref()) {
+        Some("Strict") => cri::SupplementalGroupsPolicy::Strict,
+        _ => cri::SupplementalGroupsPolicy::Merge,
+    }
+}
+
 fn security(
     config: &KubeletConfig,
     pod: &PodSpec,
@@ -230,6 +238,7 @@ fn security(
         run_as_group: value(own.run_as_group.or(pod_level.and_then(|pod| pod.run_as_group))),
         readonly_rootfs: own.read_only_root_filesystem == Some(true),
         supplemental_groups: supplemental_groups(pod_level),
+        supplemental_groups_policy: groups_policy(pod_level).into(),
         no_new_privs: own.allow_privilege_escalation == Some(false),
         masked_paths: if unmasked { Vec::new() } else { owned(&MASKED) },
         readonly_paths: if unmasked { Vec::new() } else { owned(&READ_ONLY) },

@@ -44,6 +44,15 @@ pub(crate) struct Container {
     pub(crate) message_from_log: bool,
     /// The paths of the mounts that are recursively read-only.
     pub(crate) recursive_read_only: Vec<String>,
+    /// The user of the first process. containerd 1.x does not report it.
+    pub(crate) user: Option<User>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct User {
+    pub(crate) uid: i64,
+    pub(crate) gid: i64,
+    pub(crate) groups: Vec<i64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -180,6 +189,11 @@ fn container(sandbox: String, status: cri::ContainerStatus) -> Container {
         message_file,
         message_from_log: annotation(identity::MESSAGE_POLICY) == "FallbackToLogsOnError",
         recursive_read_only: recursive.map(|mount| mount.container_path).collect(),
+        user: status.user.and_then(|user| user.linux).map(|user| User {
+            uid: user.uid,
+            gid: user.gid,
+            groups: user.supplemental_groups,
+        }),
     }
 }
 

@@ -8,8 +8,10 @@ use client::methods::Methods;
 use component_base::Impact;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
+use k8s_cri::v1::{ContainerState, PodSandboxState};
 use serde_json::json;
 
+use crate::cri::CriError;
 use crate::server::auth::Caller;
 use crate::server::cadvisor::container_metrics;
 use crate::server::configz::configz;
@@ -18,7 +20,7 @@ use crate::server::query::Query;
 use crate::server::resource_metrics::resource_metrics;
 use crate::server::response::{Body, HttpError, json_body, text};
 use crate::server::state::Server;
-use crate::server::{attach, exec, logs, metrics, port_forward, summary, tunnel};
+use crate::server::{attach, exec, logs, metrics, node_logs, port_forward, summary, tunnel};
 
 pub(crate) async fn handle(
     server: &Arc<Server>,
@@ -57,6 +59,10 @@ async fn route(
         Endpoint::Health => Ok(health(server)),
         Endpoint::Tunnel => tunnel::handle(server, request).await,
         Endpoint::Pods => Ok(pods(server)),
+        Endpoint::RunningPods => {
+            running_pods(server).await.map_err(|error| HttpError::internal(error.to_string()))
+        }
+        Endpoint::NodeLogs => node_logs::handle(server, &parts[1..].join("/"), &query).await,
         Endpoint::Metrics => Ok(text(StatusCode::OK, metrics::render(server))),
         Endpoint::ContainerMetrics => Ok(text(StatusCode::OK, container_metrics(server).await?)),
         Endpoint::ProbeMetrics => Ok(text(StatusCode::OK, metrics::probes(server))),
@@ -87,6 +93,8 @@ async fn route(
 enum Endpoint<'a> {
     Health,
     Pods,
+    RunningPods,
+    NodeLogs,
     Metrics,
     ContainerMetrics,
     ProbeMetrics,
@@ -106,6 +114,8 @@ impl<'a> Endpoint<'a> {
         Some(match *segments {
             ["healthz"] => Endpoint::Health,
             ["pods"] => Endpoint::Pods,
+            ["runningpods"] => Endpoint::RunningPods,
+            ["logs", ..] => Endpoint::NodeLogs,
             ["metrics"] => Endpoint::Metrics,
             ["metrics", "cadvisor"] => Endpoint::ContainerMetrics,
             ["metrics", "probes"] => Endpoint::ProbeMetrics,
@@ -150,7 +160,8 @@ fn access(endpoint: Option<&Endpoint<'_>>, path: &[&str]) -> Access {
             return Access { verb: "create", subresources: &["proxy"] };
         }
         ["healthz"] => &["healthz", "proxy"],
-        ["pods"] => &["pods", "proxy"],
+        ["pods" | "runningpods"] => &["pods", "proxy"],
+        ["logs", ..] => &["log"],
         ["configz"] => &["configz", "proxy"],
         ["metrics", ..] => &["metrics"],
         ["stats", ..] => &["stats"],
@@ -182,6 +193,27 @@ fn health(server: &Server) -> Response<Body> {
     } else {
         text(StatusCode::INTERNAL_SERVER_ERROR, lines)
     }
+}
+
+/// Lists what the runtime is running, whether or not the API has it.
+async fn running_pods(server: &Server) -> Result<Response<Body>, CriError> {
+    let mut containers = server.node.cri.containers(&[]).await?;
+    containers.retain(|container| container.state() == ContainerState::ContainerRunning);
+    let mut items = Vec::new();
+    for sandbox in server.node.cri.sandboxes(&[]).await? {
+        let mut own = Vec::new();
+        for container in containers.iter().filter(|container| container.pod_sandbox_id == sandbox.id) {
+            let name = container.metadata.as_ref().map(|metadata| &metadata.name);
+            own.push(json!({ "name": name, "image": container.image_ref }));
+        }
+        if let Some(pod) = &sandbox.metadata
+            && (sandbox.state() == PodSandboxState::SandboxReady || !own.is_empty())
+        {
+            let metadata = json!({ "name": pod.name, "namespace": pod.namespace, "uid": pod.uid });
+            items.push(json!({ "metadata": metadata, "spec": { "containers": own } }));
+        }
+    }
+    Ok(json_body(&json!({ "kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items })))
 }
 
 fn pods(server: &Server) -> Response<Body> {

@@ -6,21 +6,25 @@ use std::net::Ipv4Addr;
 
 use client::k8s_openapi::api::core::v1::{
     Container as Spec, ContainerState, ContainerStateRunning, ContainerStateTerminated,
-    ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodCondition, PodIP, PodSpec, PodStatus,
-    VolumeMountStatus,
+    ContainerStateWaiting, ContainerStatus, ContainerUser, HostIP, LinuxContainerUser, Pod, PodCondition,
+    PodIP, PodSpec, PodStatus, ResourceRequirements, VolumeMountStatus,
 };
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::pod_resources::qos_class;
+use client::pod_resources::{Section, qos_class, total_quantities};
 use jiff::Timestamp;
 
 use crate::plan::sync_state::SyncState;
-use crate::plan::{Op, Plan, restarts};
+use crate::plan::{Op, Plan, can_restart_all, restart_trigger, restarts};
 use crate::pod::ephemeral;
 use crate::pod::identity::is_static;
 use crate::pod::spec::{is_sidecar, is_terminal};
 use crate::pod::start_failure::Waiting;
+use crate::qos::pod_limits;
 use crate::resize;
 use crate::runtime::observed::{Container, Exit, Observed, State};
+
+/// The reason of a container that a `RestartAllContainers` rule has removed.
+const RESTARTING_ALL: &str = "RestartingAllContainers";
 
 /// The inputs of a pod status.
 pub(crate) struct StatusInputs<'a> {
@@ -88,6 +92,7 @@ pub(crate) fn status(inputs: &StatusInputs) -> PodStatus {
         Some("Failed") => "Failed",
         // A terminating pod restarts nothing, so its exit codes determine the final phase.
         _ if inputs.terminating && !runs => outcome(&statuses),
+        before if restart_trigger(spec, inputs.observed).is_some() => before.unwrap_or("Pending"),
         _ => phase(spec, &init_statuses, &statuses),
     };
     let is_final = |phase: &str| matches!(phase, "Succeeded" | "Failed");
@@ -123,13 +128,31 @@ pub(crate) fn status(inputs: &StatusInputs) -> PodStatus {
         status.container_statuses = Some(statuses);
     }
     status.ephemeral_container_statuses = Some(ephemeral_statuses).filter(|statuses| !statuses.is_empty());
-    if let Some(own) = spec.resources.as_ref().filter(|_| !is_static(inputs.pod)) {
+    if !is_static(inputs.pod) {
         let actuated = inputs.sync_state.resize.as_ref().and_then(|resize| resize.actuated.spec.as_ref());
-        let actuated = actuated.and_then(|spec| spec.resources.as_ref());
-        status.resources = Some(actuated.unwrap_or(own).clone());
-        status.allocated_resources.clone_from(&own.requests);
+        status.resources = Some(pod_resources(actuated.unwrap_or(spec)));
+        status.allocated_resources = pod_resources(spec).requests;
     }
     status
+}
+
+/// Returns the pod-level resources or, without them, the total requests and the limits of the pod's cgroup.
+fn pod_resources(spec: &PodSpec) -> ResourceRequirements {
+    if let Some(own) = &spec.resources {
+        return own.clone();
+    }
+    let enforced = pod_limits(spec);
+    let mut limits = total_quantities(spec, Section::Limits);
+    limits.retain(|name, _| match name.as_str() {
+        "cpu" => enforced.cpu_quota_micros.is_some(),
+        "memory" => enforced.memory_bytes.is_some(),
+        _ => false,
+    });
+    ResourceRequirements {
+        requests: Some(total_quantities(spec, Section::Requests)).filter(|all| !all.is_empty()),
+        limits: Some(limits).filter(|all| !all.is_empty()),
+        claims: None,
+    }
 }
 
 fn pod_ips(inputs: &StatusInputs, spec: &PodSpec, old: Option<&[PodIP]>) -> Vec<String> {
@@ -186,16 +209,14 @@ fn phase(spec: &PodSpec, inits: &[ContainerStatus], mains: &[ContainerStatus]) -
                 }
                 continue;
             }
-            match terminated(status).or_else(|| last_terminated(status)) {
+            match own_exit(status) {
                 Some(ended) if ended.exit_code == 0 => {}
                 Some(ended) if !restarts(spec, init, ended.exit_code) => return "Failed",
                 _ => return "Pending",
             }
         }
     }
-    let waits = |status: &ContainerStatus| {
-        !is_running(status) && terminated(status).is_none() && last_terminated(status).is_none()
-    };
+    let waits = |status: &ContainerStatus| !is_running(status) && own_exit(status).is_none();
     if mains.iter().any(waits) {
         return "Pending";
     }
@@ -204,12 +225,8 @@ fn phase(spec: &PodSpec, inits: &[ContainerStatus], mains: &[ContainerStatus]) -
     if mains.iter().chain(sidecars).any(is_running) {
         return "Running";
     }
-    let ended: Vec<(&ContainerStatus, i32)> = mains
-        .iter()
-        .filter_map(|status| {
-            Some((status, terminated(status).or_else(|| last_terminated(status))?.exit_code))
-        })
-        .collect();
+    let ended: Vec<(&ContainerStatus, i32)> =
+        mains.iter().filter_map(|status| Some((status, own_exit(status)?.exit_code))).collect();
     let is_restarted = |(status, exit_code): &(&ContainerStatus, i32)| {
         let own = spec.containers.iter().find(|container| container.name == status.name);
         own.is_some_and(|container| restarts(spec, container, *exit_code))
@@ -237,12 +254,15 @@ fn last_terminated(status: &ContainerStatus) -> Option<&ContainerStateTerminated
     status.last_state.as_ref()?.terminated.as_ref()
 }
 
-/// Reports which mounts are recursively read-only. Unless the container asks for that, it would only repeat the spec.
-fn mount_statuses(spec: &Spec, container: &Container) -> Option<Vec<VolumeMountStatus>> {
+/// Returns the latest exit to which the container's restart policy applies.
+fn own_exit(status: &ContainerStatus) -> Option<&ContainerStateTerminated> {
+    let exit = terminated(status).or_else(|| last_terminated(status));
+    exit.filter(|exit| exit.reason.as_deref() != Some(RESTARTING_ALL))
+}
+
+/// Reports a container's mounts, of which those at the paths in `recursive` are recursively read-only.
+fn mount_statuses(spec: &Spec, recursive: &[String]) -> Option<Vec<VolumeMountStatus>> {
     let mounts = spec.volume_mounts.as_ref()?;
-    if mounts.iter().all(|mount| mount.recursive_read_only.is_none()) {
-        return None;
-    }
     let statuses = mounts.iter().map(|mount| {
         let mut status = VolumeMountStatus {
             name: mount.name.clone(),
@@ -250,7 +270,7 @@ fn mount_statuses(spec: &Spec, container: &Container) -> Option<Vec<VolumeMountS
             ..VolumeMountStatus::default()
         };
         if mount.read_only == Some(true) {
-            let is_recursive = container.recursive_read_only.contains(&mount.mount_path);
+            let is_recursive = recursive.contains(&mount.mount_path);
             status.read_only = Some(true);
             status.recursive_read_only = Some(if is_recursive { "Enabled" } else { "Disabled" }.to_owned());
         }
@@ -281,7 +301,14 @@ fn container_status(
         container_id: Some(container_id(inputs, container)),
         restart_count: i32::try_from(container.attempt).unwrap_or(i32::MAX),
         started: Some(false),
-        volume_mounts: mount_statuses(spec, container),
+        volume_mounts: mount_statuses(spec, &container.recursive_read_only),
+        user: container.user.as_ref().map(|user| ContainerUser {
+            linux: Some(LinuxContainerUser {
+                uid: user.uid,
+                gid: user.gid,
+                supplemental_groups: Some(user.groups.clone()),
+            }),
+        }),
         ..ContainerStatus::default()
     };
     // Static pods cannot be resized, and the API server may canonicalize quantities differently from the
@@ -355,6 +382,14 @@ fn absent_status(
     old: Option<&ContainerStatus>,
     image: String,
 ) -> ContainerStatus {
+    let is_active = !inputs.terminating && inputs.sync_state.failed.is_none() && !is_terminal(inputs.pod);
+    if let Some(old) = old
+        && old.container_id.is_some()
+        && is_active
+        && inputs.pod.spec.as_ref().is_some_and(can_restart_all)
+    {
+        return restarting_status(old);
+    }
     if let Some(old) = old
         && (inputs.terminating || terminated(old).is_some())
         && old.container_id.is_some()
@@ -373,8 +408,28 @@ fn absent_status(
         state: Some(waiting(reason)),
         last_state: old.and_then(|old| last(last_terminated(old).cloned())),
         restart_count: old.map(|old| old.restart_count).unwrap_or_default(),
+        volume_mounts: mount_statuses(spec, &[]),
         started: Some(false),
         ..ContainerStatus::default()
+    }
+}
+
+/// Returns the status of a container that was removed so that the whole pod starts again.
+fn restarting_status(old: &ContainerStatus) -> ContainerStatus {
+    let message = "The container is removed because RestartAllContainers in place";
+    ContainerStatus {
+        state: Some(waiting(&Waiting { reason: RESTARTING_ALL.to_owned(), message: message.to_owned() })),
+        last_state: last(Some(ContainerStateTerminated {
+            exit_code: 137,
+            reason: Some(RESTARTING_ALL.to_owned()),
+            message: Some(message.to_owned()),
+            ..ContainerStateTerminated::default()
+        })),
+        restart_count: old.restart_count.saturating_add(1),
+        container_id: None,
+        ready: false,
+        started: Some(false),
+        ..old.clone()
     }
 }
 
@@ -482,10 +537,13 @@ fn conditions(
         spec.readiness_gates.iter().flatten().map(|gate| gate.condition_type.as_str()).collect();
     let closed: Vec<String> = gates
         .into_iter()
-        .filter(|gate| {
-            !by_others.iter().any(|condition| condition.type_ == *gate && condition.status == "True")
+        .filter_map(|gate| match by_others.iter().find(|condition| condition.type_ == gate) {
+            None => Some(format!("corresponding condition of pod readiness gate {gate:?} does not exist.")),
+            Some(found) if found.status == "True" => None,
+            Some(PodCondition { status, .. }) => {
+                Some(format!("the status of pod readiness gate {gate:?} is not \"True\", but {status}"))
+            }
         })
-        .map(|gate| format!("corresponding condition of pod readiness gate {gate:?} is not \"True\"."))
         .collect();
     let ready = match &containers {
         Ok(()) if !closed.is_empty() => Err(("ReadinessGatesNotReady".to_owned(), closed.join(", "))),
@@ -519,6 +577,14 @@ fn conditions(
         in_progress.message = resize.failed.as_ref().map(|(error, _)| error.clone());
         in_progress.observed_generation = resize.generation;
         all.push(in_progress);
+    }
+    if is_active && restart_trigger(spec, inputs.observed).is_some() {
+        let mut restarting =
+            condition("AllContainersRestarting", Ok(()), Some("RestartAllContainersStarted"));
+        restarting.message = Some("container exited with restart policy rule".to_owned());
+        all.push(restarting);
+    } else if can_restart_all(spec) {
+        all.push(condition("AllContainersRestarting", Err((String::new(), String::new())), None));
     }
     for condition in &mut all {
         condition.reason = condition.reason.take().filter(|reason| !reason.is_empty());

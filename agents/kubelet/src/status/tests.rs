@@ -12,7 +12,7 @@ use crate::plan::plan;
 use crate::plan::sync_state::{Failure, SyncState};
 use crate::plan::tests::{at, container, exited, init, observed, pod, sidecar};
 use crate::resize::Resize;
-use crate::runtime::observed::{Observed, State};
+use crate::runtime::observed::{Exit, Observed, State};
 use crate::status::generate::{StatusInputs, status, waiting_reasons};
 
 fn generate(pod: &Pod, observed: &Observed, terminating: bool) -> PodStatus {
@@ -201,4 +201,21 @@ fn unknown_or_exited_container_is_not_ready() {
     assert_eq!(status["phase"], "Running");
     assert_eq!(status["containerStatuses"][0]["ready"], false);
     assert_eq!(status["initContainerStatuses"][0]["ready"], false);
+}
+
+#[test]
+fn sidecar_restarts_all_containers_unless_the_pod_had_finished() {
+    let mut trigger = sidecar("s");
+    trigger["restartPolicyRules"] =
+        json!([{ "action": "RestartAllContainers", "exitCodes": { "operator": "NotIn", "values": [0] } }]);
+    let mut pod = pod("Never", &[trigger]);
+    let later = State::Exited(Exit { code: 137, at: at(1), reason: String::new(), message: String::new() });
+    check(&pod, &[("c", exited(0)), ("s", later.clone())], false, "Succeeded");
+
+    let killed = observed(true, vec![container("c", 0, later), container("s", 0, exited(1))]);
+    for state in [killed, observed(true, vec![]), observed(true, vec![container("s", 1, State::Running)])] {
+        pod.status = Some(generate(&pod, &state, false));
+        assert_eq!(json!(pod.status)["phase"], "Pending", "{state:?}");
+    }
+    assert_eq!(json!(pod.status)["containerStatuses"][0]["restartCount"], 1);
 }

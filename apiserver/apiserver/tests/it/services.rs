@@ -74,6 +74,15 @@ async fn cluster_ips_are_unique_and_released_on_delete() {
     api.delete(&format!("{SERVICES}/s3")).await.expect(200);
     let last = api.post(SERVICES, &service("last", json!({}))).await.expect(201);
     assert!(addresses.contains(last["spec"]["clusterIP"].as_str().unwrap_or_default()));
+
+    let cidrs = "/apis/networking.k8s.io/v1/servicecidrs";
+    let more =
+        json!({"metadata": {"name": "more", "finalizers": ["a.b/c"]}, "spec": {"cidrs": ["10.97.0.0/29"]}});
+    api.post(cidrs, &more).await.expect(201);
+    api.post(SERVICES, &service("fixed", json!({"clusterIP": "10.97.0.1"}))).await.expect(201);
+    api.post(SERVICES, &service("next", json!({}))).await.expect(201);
+    api.delete(&format!("{cidrs}/more")).await.expect(200);
+    api.post(SERVICES, &service("late", json!({}))).await.expect(500);
 }
 
 #[tokio::test]

@@ -90,6 +90,9 @@ impl Strategy for PodStrategy {
     fn prepare_for_create(&self, fields: &mut Fields) {
         scheduling::merge_label_keys(fields);
         annotations::copy_app_armor_annotations(fields);
+        if let Some(spec) = fields.get_mut("spec") {
+            defaults::default_pod_level_resources(spec);
+        }
         let spec = fields.get("spec").unwrap_or(&Value::Null);
         let mut status = json!({"phase": "Pending", "qosClass": QosClass::of(&JsonPodSpec(spec)).as_str()});
         if !list(spec, &["schedulingGates"]).is_empty() {

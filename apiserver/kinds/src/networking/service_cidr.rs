@@ -13,10 +13,8 @@ use crate::strategy::Strategy;
 use crate::table::format::join_strings;
 use crate::table::{Column, Row};
 
-pub(super) const KIND: BuiltinKind = BuiltinKind::new::<ServiceCIDR>(|kind| {
-    kind.not_enforced("cluster IPs are allocated only from the masters' service range")
-        .strategy(ServiceCIDRStrategy)
-});
+pub(super) const KIND: BuiltinKind =
+    BuiltinKind::new::<ServiceCIDR>(|kind| kind.strategy(ServiceCIDRStrategy));
 
 struct ServiceCIDRStrategy;
 

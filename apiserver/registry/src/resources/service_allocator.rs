@@ -4,21 +4,23 @@
 //! Each allocated IP or port is a separate key, created in the Service's transaction on the condition that it
 //! does not exist, so two Services can never receive the same one. Each allocated IP also gets an IPAddress
 //! object (KEP-1880). An IPAddress created by a user reserves that address.
+//!
+//! IPs come from the configured range until it is full, and then from the other ServiceCIDRs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
-use apimachinery::json::items_mut;
+use apimachinery::json::{items, items_mut};
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupResource, Path, object, time};
 use bytes::Bytes;
 use ipnet::Ipv4Net;
 use serde_json::{Value, json};
-use store_api::{KeyRange, Op, Revision};
+use store_api::{KeyRange, Op, Range, Revision};
 
 use crate::environment::Environment;
 use crate::hooks::{HookContext, SideOps, StorageHook};
-use crate::{codec, keys};
+use crate::{codec, keys, store_errors};
 
 const ADDRESSES: &str = "serviceips";
 const PORTS: &str = "servicenodeports";
@@ -303,7 +305,7 @@ impl Allocator<'_> {
         if self.held.addresses.contains(&address) {
             return Ok(text.to_owned());
         }
-        if !ranges.contains(address) {
+        if !ranges.contains(address) && !self.additional_ranges()?.iter().any(|more| more.contains(address)) {
             return Err(reject(format!(
                 "the provided IP ({text}) is not in the valid range. The range of valid IPs is {}",
                 ranges.cidr
@@ -315,18 +317,53 @@ impl Allocator<'_> {
         Ok(text.to_owned())
     }
 
+    /// Returns the IPv4 ranges of the ServiceCIDRs that are not being deleted.
+    fn additional_ranges(&self) -> Result<Vec<ServiceRanges>, ApiError> {
+        let all =
+            Range::now(keys::collection_range(&GroupResource::new("networking.k8s.io", "servicecidrs"), ""));
+        let stored =
+            self.context.store.range_local(&all).map_err(|error| store_errors::read_error(&error))?;
+        let mut cidrs = BTreeSet::<Ipv4Net>::new();
+        for entry in &stored.kvs {
+            let object =
+                codec::decode(&entry.value).map_err(|error| ApiError::internal(error.to_string()))?;
+            if object["metadata"]["deletionTimestamp"].is_null() {
+                cidrs.extend(
+                    items(&object["spec"]["cidrs"])
+                        .iter()
+                        .find_map(|cidr| cidr.as_str()?.parse::<Ipv4Net>().ok()),
+                );
+            }
+        }
+        cidrs.remove(&self.ranges.cidr);
+        Ok(cidrs.into_iter().map(|cidr| ServiceRanges { cidr, ..self.ranges.clone() }).collect())
+    }
+
     fn free_address(&self) -> Result<String, ApiError> {
-        let ranges = self.ranges;
+        if let Some(address) = self.free_address_in(self.ranges)? {
+            return Ok(address);
+        }
+        for ranges in self.additional_ranges()? {
+            if let Some(address) = self.free_address_in(&ranges)? {
+                return Ok(address);
+            }
+        }
+        Err(ApiError::internal(
+            "failed to allocate a serviceIP: range is full; create a ServiceCIDR to add one",
+        ))
+    }
+
+    fn free_address_in(&self, ranges: &ServiceRanges) -> Result<Option<String>, ApiError> {
         let (dynamic, end) = (ranges.dynamic_offset(), ranges.size().saturating_sub(1));
         for (from, to) in [(dynamic, end), (1, dynamic)] {
             let count = u64::from(to.saturating_sub(from));
             if let Some(offset) = self.probe(count, ADDRESSES, |index| {
                 ranges.address(from + u32::try_from(index).unwrap_or_default()).to_string()
             })? {
-                return Ok(offset);
+                return Ok(Some(offset));
             }
         }
-        Err(ApiError::internal("failed to allocate a serviceIP: range is full"))
+        Ok(None)
     }
 
     fn allocate_ports(&self, service: &mut Value) -> Result<(), ApiError> {

@@ -499,20 +499,8 @@ fn in_place_pod_resize() -> Result<()> {
         Ok(())
     })?;
 
-    resize(json!({"requests": {"cpu": "1k"}, "limits": {"cpu": "1k"}}))?;
-    eventually("the resize is reported as infeasible", TIMEOUT, || {
-        let shown = kubectl.json(&["get", "pod", "elastic"])?["status"].clone();
-        let mut conditions = shown["conditions"].as_array().into_iter().flatten();
-        let pending = conditions.find(|condition| condition["type"] == "PodResizePending");
-        let received = pending.and_then(|pending| pending["message"].as_str()).unwrap_or_default();
-        ensure!(
-            received.starts_with("Node didn't have enough capacity: cpu, requested: 1000000, "),
-            "{shown}"
-        );
-        ensure!(pending.is_some_and(|pending| pending["reason"] == "Infeasible"), "{shown}");
-        ensure!(shown["containerStatuses"][0]["allocatedResources"]["cpu"] == "10m", "{shown}");
-        Ok(())
-    })?;
+    let refused = format!("{:?}", resize(json!({"requests": {"cpu": "1k"}, "limits": {"cpu": "1k"}})));
+    ensure!(refused.contains("enough allocatable resources: cpu, requested: 1000000, "), "{refused}");
     resize(json!({"requests": {"cpu": "20m"}, "limits": {"cpu": "200m"}}))?;
     eventually("no resize is pending", TIMEOUT, || {
         let shown = kubectl.json(&["get", "pod", "elastic"])?["status"].clone();

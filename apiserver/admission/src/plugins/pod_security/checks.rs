@@ -47,19 +47,20 @@ const BASELINE: [CheckEntry; 12] = [
     row("hostPorts", 0, host_ports),
     row("hostProbesAndHostLifecycle", 34, probe_hosts),
     row("privileged", 0, privileged),
-    row("procMount", 0, proc_mount),
+    row("procMount", 0, proc_mount_baseline),
     row("seLinuxOptions", 0, selinux),
     row("seccompProfile_baseline", 19, seccomp_baseline),
     row("sysctls", 0, sysctls),
     row("windowsHostProcess", 0, windows_host_process),
 ];
 
-const RESTRICTED: [CheckEntry; 6] = [
+const RESTRICTED: [CheckEntry; 7] = [
     row("allowPrivilegeEscalation", 8, escalation),
     CheckEntry {
         overrides: "capabilities_baseline",
         ..row("capabilities_restricted", 22, capabilities_restricted)
     },
+    CheckEntry { overrides: "procMount", ..row("procMount_restricted", 35, proc_mount) },
     CheckEntry { overrides: "hostPathVolumes", ..row("restrictedVolumes", 0, volume_types) },
     row("runAsNonRoot", 0, non_root),
     row("runAsUser", 23, root_user),
@@ -116,6 +117,11 @@ impl Pod<'_> {
 
     fn is_windows(&self, version: Version) -> bool {
         version >= Version::Minor(25) && self.spec["os"]["name"] == "windows"
+    }
+
+    /// Returns whether the pod's root is an unprivileged user of the host, for which some checks are waived.
+    fn has_user_namespace(&self, version: Version) -> bool {
+        version >= Version::Minor(35) && self.spec["hostUsers"] == false
     }
 
     /// Finds forbidden values at `field` of a security context. Returns where they are set (such as `pod and
@@ -292,6 +298,10 @@ fn privileged(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     Violation::new("privileged", detail)
 }
 
+fn proc_mount_baseline(pod: &Pod<'_>, version: Version) -> Option<Violation> {
+    if pod.has_user_namespace(version) { None } else { proc_mount(pod, version) }
+}
+
 fn proc_mount(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     let is_bad = |kind: &Value| kind != "Default";
     let names = pod.names(|container| {
@@ -364,7 +374,7 @@ fn seccomp_restricted(pod: &Pod<'_>, version: Version) -> Option<Violation> {
 
 fn sysctls(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     /// Safe sysctls, with the minor version that first allowed each.
-    const ALLOWED: [(&str, u32); 12] = [
+    const ALLOWED: [(&str, u32); 14] = [
         ("kernel.shm_rmid_forced", 0),
         ("net.ipv4.ip_local_port_range", 0),
         ("net.ipv4.tcp_syncookies", 0),
@@ -377,6 +387,8 @@ fn sysctls(pod: &Pod<'_>, version: Version) -> Option<Violation> {
         ("net.ipv4.tcp_keepalive_probes", 29),
         ("net.ipv4.tcp_rmem", 32),
         ("net.ipv4.tcp_wmem", 32),
+        ("net.ipv4.tcp_slow_start_after_idle", 37),
+        ("net.ipv4.tcp_notsent_lowat", 37),
     ];
     let is_allowed =
         |name: &str| ALLOWED.iter().any(|(known, since)| *known == name && version >= Version::Minor(*since));
@@ -437,8 +449,11 @@ fn volume_types(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     Violation::new("restricted volume types", detail)
 }
 
-fn non_root(pod: &Pod<'_>, _: Version) -> Option<Violation> {
+fn non_root(pod: &Pod<'_>, version: Version) -> Option<Violation> {
     const REASON: &str = "runAsNonRoot != true";
+    if pod.has_user_namespace(version) {
+        return None;
+    }
     if let Some((setters, _)) = pod.setters(&["runAsNonRoot"], |value| value == false) {
         let detail = format!("{setters} must not set securityContext.runAsNonRoot=false");
         return Violation::new(REASON, detail);
@@ -451,7 +466,10 @@ fn non_root(pod: &Pod<'_>, _: Version) -> Option<Violation> {
     Violation::new(REASON, detail)
 }
 
-fn root_user(pod: &Pod<'_>, _: Version) -> Option<Violation> {
+fn root_user(pod: &Pod<'_>, version: Version) -> Option<Violation> {
+    if pod.has_user_namespace(version) {
+        return None;
+    }
     let (setters, _) = pod.setters(&["runAsUser"], |value| value == 0)?;
     Violation::new("runAsUser=0", format!("{setters} must not set runAsUser=0"))
 }

@@ -2,12 +2,12 @@
 //! `pkg/apis/core/v1/defaults.go`.
 
 use resources::Section;
-use resources::json::JsonPodSpec;
-use resources::pod::containers_total;
+use resources::json::{JsonPodSpec, items};
+use resources::pod::{containers_total, pod_level};
 use serde_json::{Value, json};
 
 use crate::core::persistent_volume_claim::set_claim_defaults;
-use crate::json::{Fields, ensure_object, field, is_zero, set_if_absent, set_if_zero};
+use crate::json::{Fields, ensure_object, field, set_if_absent, set_if_zero};
 
 /// Sets the defaults that apply to a Pod but not to a pod template.
 pub(crate) fn set_pod_defaults(fields: &mut Fields) {
@@ -19,24 +19,8 @@ pub(crate) fn set_pod_defaults(fields: &mut Fields) {
             }
         }
     }
-    default_pod_level_huge_pages(spec);
     if spec.get("terminationGracePeriodSeconds").and_then(Value::as_i64).is_some_and(i64::is_negative) {
         spec.insert("terminationGracePeriodSeconds".into(), json!(1));
-    }
-    // With pod-level limits, pod-level requests default to the aggregate container requests, or else to the
-    // limit.
-    if spec.get("resources").and_then(|resources| resources.get("limits")).is_some_and(|all| !is_zero(all)) {
-        let totals = containers_total(&JsonPodSpec(&Value::Object(spec.clone())), Section::Requests);
-        for name in ["cpu", "memory"] {
-            if let Some(amount) = totals.get(name)
-                && let Some(requests) = ensure_object(spec, &["resources", "requests"])
-            {
-                requests.entry(name).or_insert_with(|| Value::from(amount.to_string()));
-            }
-        }
-    }
-    if let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) {
-        default_requests_to_limits(resources);
     }
     set_if_absent(spec, "enableServiceLinks", true);
     if spec.get("hostNetwork") == Some(&Value::Bool(true)) {
@@ -63,18 +47,42 @@ pub(crate) const DISABLED_POD_FIELDS: &[&str] = &[
     "schedulingGroup",
 ];
 
-/// Defaults the pod-level limits of huge pages to the total of the containers.
-fn default_pod_level_huge_pages(spec: &mut Fields) {
-    let Some(requests) = spec.get("resources").filter(|all| !is_zero(all)).map(|all| all["requests"].clone())
-    else {
+/// Completes pod-level resources, if there are any, from the containers. This follows admission, which may add
+/// containers and their resources.
+pub(crate) fn default_pod_level_resources(spec: &mut Value) {
+    let view = JsonPodSpec(spec);
+    let mut requests = pod_level(&view, Section::Requests);
+    let mut limits = pod_level(&view, Section::Limits);
+    if requests.is_empty() && limits.is_empty() {
         return;
-    };
-    let totals = containers_total(&JsonPodSpec(&Value::Object(spec.clone())), Section::Limits);
-    for (name, amount) in
-        totals.iter().filter(|(name, _)| name.starts_with("hugepages-") && requests[name.as_str()].is_null())
-    {
-        if let Some(limits) = ensure_object(spec, &["resources", "limits"]) {
-            set_if_absent(limits, name, amount.to_string());
+    }
+    let total_limits = containers_total(&view, Section::Limits);
+    for (name, total) in &total_limits {
+        if name.starts_with("hugepages-") && !requests.contains_key(name) {
+            limits.entry(name.clone()).or_insert(*total);
+        }
+    }
+    let mut total_requests = containers_total(&view, Section::Requests);
+    total_requests.retain(|name, _| name == "cpu" || name == "memory");
+    for (name, amount) in total_requests.iter().chain(&limits) {
+        requests.entry(name.clone()).or_insert(*amount);
+    }
+    for (name, request) in &requests {
+        let mut containers = ["containers", "initContainers", "ephemeralContainers"]
+            .into_iter()
+            .flat_map(|list| items(&spec[list]));
+        if let Some(total) = total_limits.get(name)
+            && containers.all(|container| !container["resources"]["limits"][name].is_null())
+        {
+            limits.entry(name.clone()).or_insert(if request > total { *request } else { *total });
+        }
+    }
+    let Some(spec) = spec.as_object_mut() else { return };
+    for (section, amounts) in [("requests", requests), ("limits", limits)] {
+        for (name, amount) in amounts {
+            if let Some(own) = ensure_object(spec, &["resources", section]) {
+                set_if_absent(own, &name, amount.to_string());
+            }
         }
     }
 }

@@ -6,6 +6,7 @@ use resources::json::JsonPodSpec;
 use serde_json::Value;
 
 use crate::core::pod::annotations::is_mirror_pod;
+use crate::core::pod::defaults::default_pod_level_resources;
 use crate::core::pod::validation::validate_pod;
 use crate::field_ref::FieldRef;
 use crate::generic::prepare::restore_all_except;
@@ -40,6 +41,7 @@ pub(crate) fn prepare_resize(new: &mut Value, old: &Value) {
         });
         spec.insert(name.into(), Value::Array(containers.collect()));
     }
+    default_pod_level_resources(&mut new["spec"]);
 }
 
 /// Allows only the CPU and memory of containers to change, within the Pod's QoS class.

@@ -149,3 +149,19 @@ fn restricted_checks_override_baseline_checks() {
         "allowPrivilegeEscalation != false (container \"c\" must set securityContext.allowPrivilegeEscalation=false)",
     );
 }
+
+#[test]
+fn user_namespace_allows_root_and_at_baseline_an_unmasked_proc() {
+    let isolated = |field: &str, value: Value| {
+        let mut spec = compliant(field, value);
+        spec["hostUsers"] = json!(false);
+        spec
+    };
+    restricted(isolated("runAsNonRoot", json!(false)), "");
+    restricted(isolated("runAsUser", json!(0)), "");
+    let root = "runAsUser=0 (container \"c\" must not set runAsUser=0)";
+    check(Level::Restricted, Version::Minor(34), json!({}), isolated("runAsUser", json!(0)), root);
+    baseline(isolated("procMount", json!("Unmasked")), "");
+    let unmasked = "procMount (container \"c\" must not set securityContext.procMount to \"Unmasked\")";
+    restricted(isolated("procMount", json!("Unmasked")), unmasked);
+}
