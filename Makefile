@@ -119,6 +119,15 @@ api-diff: build
 	/usr/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
 	  --dir $(CARGO_TARGET_DIR)/api-diff $(if $(SEED),--seed $(SEED))
 
+# Runs the same pods under our kubelet and upstream's, and compares what they get. Reports go to target/kubelet-diff/.
+.PHONY: kubelet-diff
+kubelet-diff: build
+	@.ci/packages test && .ci/packages api-diff
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kubelet
+	tests/e2e/scripts/containerd-2 $(CARGO_TARGET_DIR)/containerd-2
+	PATH=$(CARGO_TARGET_DIR)/containerd-2/bin:$$PATH tests/e2e/scripts/sandbox /usr/bin/python3 -B tests/e2e/kubelet-diff/main.py \
+	  --xebec $(XEBEC) --kubelet $(CARGO_TARGET_DIR)/upstream/bin/kubelet --dir $(CARGO_TARGET_DIR)/kubelet-diff
+
 # Compares CEL with kube-apiserver's, on cel-spec's conformance data and on expressions generated from SEED.
 cel-diff:
 	@.ci/packages build

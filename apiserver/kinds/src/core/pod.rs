@@ -106,6 +106,15 @@ impl Strategy for PodStrategy {
         fields.insert("status".into(), status);
     }
 
+    fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        // A client that predates pod-level resources drops them.
+        if let Some(resources) = old["spec"].get("resources")
+            && let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut)
+        {
+            set_if_absent(spec, "resources", resources.clone());
+        }
+    }
+
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         prepare_pod_status(new, old);
     }

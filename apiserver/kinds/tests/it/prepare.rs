@@ -110,3 +110,20 @@ fn a_disabled_field_is_dropped_unless_it_is_already_stored() {
     kind.prepare_for_update(&mut updated, &lease);
     assert_eq!(updated["spec"], lease["spec"]);
 }
+
+#[test]
+fn pod_level_resources_are_completed_from_the_containers() {
+    let check = |own: serde_json::Value, expected: serde_json::Value| {
+        let resources = json!({"requests": {"cpu": "200m"}, "limits": {"cpu": "300m"}});
+        let containers = ["a", "b"].map(|name| json!({"name": name, "resources": resources}));
+        let mut pod = json!({"metadata": {}, "spec": {"resources": own, "containers": containers}});
+        kind("", "v1", "Pod").prepare_for_create(&mut pod);
+        assert_eq!(pod["spec"]["resources"], expected);
+    };
+    check(json!({}), json!({}));
+    check(json!({"requests": {"cpu": "1"}}), json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1"}}));
+    check(
+        json!({"limits": {"memory": "1Gi"}}),
+        json!({"requests": {"cpu": "400m", "memory": "1Gi"}, "limits": {"cpu": "600m", "memory": "1Gi"}}),
+    );
+}

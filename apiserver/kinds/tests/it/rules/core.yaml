@@ -159,36 +159,6 @@
         schedulerName: default-scheduler
         securityContext: {}
         terminationGracePeriodSeconds: 30
-  # Pod-level requests default from pod-level limits and container requests.
-  - given:
-      spec:
-        containers: []
-        initContainers:
-        - {name: a, resources: {requests: {cpu: 200m}}, restartPolicy: Always}
-        - {name: b, resources: {requests: {cpu: 500m}}}
-        resources: {limits: {cpu: "2", memory: 1Gi}}
-    becomes:
-      spec:
-        containers: []
-        initContainers:
-        - name: a
-          imagePullPolicy: IfNotPresent
-          resources: {requests: {cpu: 200m}}
-          restartPolicy: Always
-          terminationMessagePath: /dev/termination-log
-          terminationMessagePolicy: File
-        - name: b
-          imagePullPolicy: IfNotPresent
-          resources: {requests: {cpu: 500m}}
-          terminationMessagePath: /dev/termination-log
-          terminationMessagePolicy: File
-        resources: {limits: {cpu: "2", memory: 1Gi}, requests: {cpu: 700m, memory: 1Gi}}
-        dnsPolicy: ClusterFirst
-        enableServiceLinks: true
-        restartPolicy: Always
-        schedulerName: default-scheduler
-        securityContext: {}
-        terminationGracePeriodSeconds: 30
   invalid:
   - with:
       spec:
