@@ -42,7 +42,9 @@ pub mod service_account;
 pub mod service_account_token;
 pub mod service_cidrs;
 pub mod statefulset;
+pub mod storage_version_migrator;
 pub mod taint_eviction;
+pub mod trust_bundle_publisher;
 pub mod ttl_after_finished;
 pub mod volumes;
 
@@ -95,6 +97,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
     vec![
         Arc::new(service_account::ServiceAccountsController::new(informers)),
         Arc::new(root_ca_publisher::RootCaController::new(informers, root_ca_pem.clone())),
+        Arc::new(trust_bundle_publisher::TrustBundlePublisher::new(informers, root_ca_pem.clone())),
         Arc::new(service_account_token::TokensController::new(informers, root_ca_pem)),
         Arc::new(namespace::NamespaceController::new(informers)),
         Arc::new(replicaset::ReplicaSetController::new(informers)),
@@ -129,6 +132,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn
             monitors.clone(),
         )),
         Arc::new(leader_lease::LeaderLeaseController::new(informers, member, has_scheduler)),
+        Arc::new(storage_version_migrator::StorageVersionMigrator::new(informers, monitors.clone())),
         Arc::new(garbage_collector::GarbageCollector::new(monitors)),
         Arc::new(pod_gc::PodGcController::new(informers)),
     ]

@@ -2,7 +2,7 @@
 //! `pkg/kubelet/qos` and the helpers in `pkg/kubelet/cm`.
 
 use client::k8s_openapi::api::core::v1::{Container, PodSpec};
-use client::pod_resources::{peak, qos_class};
+use client::pod_resources::{Resources, amounts, peak, qos_class};
 use k8s_cri::v1 as cri;
 
 use crate::pod::resources::amount;
@@ -28,11 +28,22 @@ pub(crate) fn container_resources(
     let served = pod.containers.iter().map(memory_request).min().filter(|_| is_sidecar(container));
     let memory_request = memory_request(container).max(served.unwrap_or(0)) + unassigned_memory(pod);
     cri::LinuxContainerResources {
-        cpu_period: if limit("cpu").is_some() { PERIOD_MICROS } else { 0 },
+        cpu_period: PERIOD_MICROS,
         cpu_quota: limit("cpu").map_or(0, quota),
         cpu_shares: shares(request),
         memory_limit_in_bytes: limit("memory").map_or(0, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX)),
         oom_score_adj: oom_score_adj(pod, memory_request, node_memory_bytes),
+        ..Default::default()
+    }
+}
+
+/// Converts a pod's totals or its overhead, from which a runtime such as Kata sizes its virtual machine.
+pub(crate) fn sandbox_resources(requests: &Resources, limits: &Resources) -> cri::LinuxContainerResources {
+    cri::LinuxContainerResources {
+        cpu_period: PERIOD_MICROS,
+        cpu_quota: limits.get("cpu").filter(|limit| **limit > 0).map_or(0, |limit| quota((*limit).into())),
+        cpu_shares: shares(requests.get("cpu").map_or(0, |request| (*request).into())),
+        memory_limit_in_bytes: limits.get("memory").copied().unwrap_or(0),
         ..Default::default()
     }
 }
@@ -100,7 +111,7 @@ impl CgroupLimits {
 }
 
 /// Computes a pod's cgroup settings. Requests determine the CPU shares. A limit applies only if it is set at
-/// pod level or on every container.
+/// pod level or on every container. The overhead of its RuntimeClass is added to both.
 pub(crate) fn pod_limits(spec: &PodSpec) -> CgroupLimits {
     if qos_class(spec) == "BestEffort" {
         return CgroupLimits { cpu_shares: SHARES_MIN, ..CgroupLimits::default() };
@@ -112,11 +123,13 @@ pub(crate) fn pod_limits(spec: &PodSpec) -> CgroupLimits {
     let from_containers = || peak(spec, |container| Some(request(container).unwrap_or(0)));
     let cpu = own(false, "cpu").or_else(from_containers).unwrap_or(0);
     let limit = |name: &str| own(true, name).or_else(|| peak(spec, |container| of(container, true, name)));
-    let (cpu_limit, memory_limit) = (limit("cpu"), limit("memory"));
+    let overheads = spec.overhead.as_ref().map(amounts).unwrap_or_default();
+    let overhead = |name: &str| overheads.get(name).map_or(0, |amount| i128::from(*amount));
+    let enforced = |name: &str| limit(name).filter(|limit| *limit > 0).map(|limit| limit + overhead(name));
     CgroupLimits {
-        cpu_shares: shares(cpu),
-        cpu_quota_micros: cpu_limit.filter(|limit| *limit > 0).map(quota),
-        memory_bytes: memory_limit.filter(|limit| *limit > 0).and_then(|limit| i64::try_from(limit).ok()),
+        cpu_shares: shares(cpu + overhead("cpu")),
+        cpu_quota_micros: enforced("cpu").map(quota),
+        memory_bytes: enforced("memory").and_then(|limit| i64::try_from(limit).ok()),
     }
 }
 

@@ -18,6 +18,10 @@ MASKS = [
     (r"\.\.\d[\d_.]+", "..VERSION"),
     (r"kube-api-access-\w{5}", "kube-api-access"),
     (r"eyJ[\w-]+\.[\w-]+\.[\w-]+", "TOKEN"),
+    (r"(containers/[\w-]+)/(message-\d+|[0-9a-f]{8})\b", r"\1/MESSAGE"),
+    (r"(volume-subpaths)/\S+", r"\1/NAME"),
+    # The first host ID of a user namespace.
+    (r"\b(\d{6,}):\1$", "USERNS"),
     (r"/proc/\d+/", "/proc/PID/"),
     (r"^(/kubelet-diff-\w+)?/(kubepods|xebec-[^/]*)/", "/kubepods/"),
 ]

@@ -80,8 +80,9 @@ fn quoted(text: &str) -> String {
 }
 
 /// Resolves a container resource such as `limits.memory`, in units of the divisor, rounded up. An unset limit
-/// defaults to node allocatable.
+/// defaults to the pod-level one, and then to node allocatable.
 pub(crate) fn resource(
+    pod: &Pod,
     container: &Container,
     node: &NodeInfo,
     selector: &ResourceFieldSelector,
@@ -96,9 +97,12 @@ pub(crate) fn resource(
             |quantity: &client::k8s_openapi::apimachinery::pkg::api::resource::Quantity| quantity.0.clone(),
         )
     };
+    let pod_limits = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
     let quantity = match list {
         // A zero limit means unlimited.
-        "limits" => set(limits).filter(|text| milli_value(text) != Some(0)),
+        "limits" => {
+            [limits, pod_limits].into_iter().filter_map(set).find(|text| milli_value(text) != Some(0))
+        }
         "requests" => set(requests).or_else(|| set(limits)),
         _ => return Err(unsupported()),
     };
@@ -144,7 +148,10 @@ mod tests {
         for (limits, expected) in [(json!({}), "2"), (json!({"cpu": "0"}), "2"), (json!({"cpu": "1"}), "1")] {
             let container = json!({"name": "c", "resources": {"limits": limits}});
             let container: Container = serde_json::from_value(container).expect("valid container");
-            assert_eq!(resource(&container, &node, &selector).expect("a known resource"), expected);
+            assert_eq!(
+                resource(&Pod::default(), &container, &node, &selector).expect("a known resource"),
+                expected
+            );
         }
     }
 

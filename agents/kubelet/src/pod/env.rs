@@ -158,7 +158,7 @@ fn resolve(
                 .ok_or_else(|| ResolveError::MissingContainer(name.to_owned()))?,
             None => container,
         };
-        return downward_api::resource(of, &given.node, selector).map(Some);
+        return downward_api::resource(pod, of, &given.node, selector).map(Some);
     }
     let no_key = |kind, name: &str, key: &str| ResolveError::MissingKey {
         key: key.into(),

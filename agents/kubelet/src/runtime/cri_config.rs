@@ -7,7 +7,7 @@ use std::path::Path;
 use client::k8s_openapi::api::core::v1::{
     Capabilities, Container as Spec, Pod, PodSecurityContext, PodSpec, SeccompProfile, SecurityContext,
 };
-use client::pod_resources::qos_class;
+use client::pod_resources::{self, Section, qos_class};
 use k8s_cri::v1 as cri;
 
 use crate::cgroups::hierarchy::Hierarchy;
@@ -66,6 +66,14 @@ pub(crate) fn sandbox(
         ..Default::default()
     };
     let qos = qos_class(spec);
+    let overhead = spec.overhead.as_ref().map(pod_resources::amounts);
+    let [requests, limits] = [Section::Requests, Section::Limits].map(|section| {
+        let mut total = pod_resources::total(pod, section);
+        for (name, amount) in overhead.iter().flatten() {
+            total.entry(name.clone()).and_modify(|total| *total = total.saturating_sub(*amount));
+        }
+        total
+    });
     cri::PodSandboxConfig {
         metadata: Some(cri::PodSandboxMetadata {
             name: identity.name.clone(),
@@ -76,6 +84,7 @@ pub(crate) fn sandbox(
         hostname: kernel_hostname(config, pod, spec),
         log_directory: text(&identity.log_dir(config)),
         dns_config: Some(dns(config, spec, &identity.namespace, node_resolver)),
+        port_mappings: port_mappings(spec),
         labels,
         annotations: sandbox_metadata(pod.metadata.annotations.as_ref()),
         linux: Some(cri::LinuxPodSandboxConfig {
@@ -85,12 +94,30 @@ pub(crate) fn sandbox(
                 .and_then(|security| security.sysctls.as_ref())
                 .into_iter()
                 .flatten()
-                .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
+                .map(|sysctl| (sysctl.name.replace('/', "."), sysctl.value.clone()))
                 .collect(),
-            ..Default::default()
+            resources: Some(qos::sandbox_resources(&requests, &limits)),
+            overhead: overhead.map(|overhead| qos::sandbox_resources(&overhead, &overhead)),
         }),
         ..Default::default()
     }
+}
+
+/// Lists the ports for the `portmap` plugin of another pod network. The built-in one leaves host ports to the proxy.
+fn port_mappings(spec: &PodSpec) -> Vec<cri::PortMapping> {
+    let ports = spec.containers.iter().flat_map(|container| container.ports.iter().flatten());
+    let mappings = ports.map(|port| cri::PortMapping {
+        protocol: port
+            .protocol
+            .as_deref()
+            .and_then(cri::Protocol::from_str_name)
+            .unwrap_or(cri::Protocol::Tcp)
+            .into(),
+        container_port: port.container_port,
+        host_port: port.host_port.unwrap_or(0),
+        host_ip: port.host_ip.clone().unwrap_or_default(),
+    });
+    mappings.collect()
 }
 
 /// Inputs of a container configuration other than its spec.
@@ -202,7 +229,7 @@ fn namespaces(spec: &PodSpec) -> cri::NamespaceOption {
 fn supplemental_groups(security: Option<&PodSecurityContext>) -> Vec<i64> {
     let own =
         security.and_then(|security| security.supplemental_groups.as_ref()).into_iter().flatten().copied();
-    own.chain(security.and_then(|security| security.fs_group)).collect()
+    security.and_then(|security| security.fs_group).into_iter().chain(own).collect()
 }
 
 fn groups_policy(security: Option<&PodSecurityContext>) -> cri::SupplementalGroupsPolicy {
@@ -371,7 +398,7 @@ pub(super) mod tests {
         );
         let number = |value: &Option<cri::Int64Value>| value.as_ref().map(|value| value.value);
         assert_eq!((number(&context.run_as_user), number(&context.run_as_group)), (Some(10), Some(2)));
-        assert_eq!(context.supplemental_groups, [4, 3]);
+        assert_eq!(context.supplemental_groups, [3, 4]);
         assert!(context.readonly_rootfs && context.no_new_privs);
         let capabilities = context.capabilities.unwrap_or_default();
         assert_eq!(

@@ -25,7 +25,7 @@ use crate::pod::env::{self, EnvSources};
 use crate::pod::error::ResolveError;
 use crate::pod::identity::{self, PodIdentity, container_ref};
 use crate::pod::object_cache::FetchError;
-use crate::pod::spec::find_container;
+use crate::pod::spec::{find_container, mount_path};
 use crate::pod::start_failure::{StartFailure, waiting};
 use crate::pod::{env_file, ephemeral};
 use crate::prober::handler::Action;
@@ -190,6 +190,10 @@ impl RuntimeManager {
     /// Refreshes the contents of a pod's mounted volumes.
     pub(crate) async fn refresh_volumes(&self, pod: &Pod, ips: &[String], now: Timestamp) {
         self.volumes.refresh(&self.content(pod, ips, false, now)).await;
+        let identity = PodIdentity::of(pod);
+        if let Some(message) = self.volumes.overdue_certificate(&identity.uid) {
+            self.node.events.warning(identity.reference(None), "CertificateOverdueForRefresh", message);
+        }
     }
 
     /// Expands and republishes a pod's CSI volumes.
@@ -531,7 +535,7 @@ impl RuntimeManager {
                     .map_err(|source| ConfigError::Propagation { path: root.clone(), source })?;
             }
             mounts.push(cri::Mount {
-                container_path: wanted.mount_path.clone(),
+                container_path: mount_path(wanted),
                 host_path: text(&host_path),
                 readonly: wanted.read_only == Some(true) || location.read_only,
                 recursive_read_only,
@@ -571,7 +575,7 @@ impl RuntimeManager {
             volumes.any(|volume| volume.name == name && has_content(volume))
         };
         let generated = spec.volume_mounts.iter().flatten().filter(|mount| is_generated(&mount.name));
-        let generated: Vec<String> = generated.map(|mount| mount.mount_path.clone()).collect();
+        let generated: Vec<String> = generated.map(mount_path).collect();
         // This looks at the mounted volumes, so it can hang too.
         let create = move || {
             let generated: Vec<&str> = generated.iter().map(String::as_str).collect();

@@ -17,7 +17,7 @@ use crate::plan::sync_state::SyncState;
 use crate::plan::{Op, Plan, can_restart_all, restart_trigger, restarts};
 use crate::pod::ephemeral;
 use crate::pod::identity::is_static;
-use crate::pod::spec::{is_sidecar, is_terminal};
+use crate::pod::spec::{is_sidecar, is_terminal, mount_path};
 use crate::pod::start_failure::Waiting;
 use crate::qos::pod_limits;
 use crate::resize;
@@ -270,7 +270,7 @@ fn mount_statuses(spec: &Spec, recursive: &[String]) -> Option<Vec<VolumeMountSt
             ..VolumeMountStatus::default()
         };
         if mount.read_only == Some(true) {
-            let is_recursive = recursive.contains(&mount.mount_path);
+            let is_recursive = recursive.contains(&mount_path(mount));
             status.read_only = Some(true);
             status.recursive_read_only = Some(if is_recursive { "Enabled" } else { "Disabled" }.to_owned());
         }

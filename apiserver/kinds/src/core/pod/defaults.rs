@@ -37,16 +37,6 @@ pub(crate) fn set_pod_defaults(fields: &mut Fields) {
     }
 }
 
-/// The fields of a pod spec whose feature gates are off by default.
-pub(crate) const DISABLED_POD_FIELDS: &[&str] = &[
-    "containers.lifecycle?.stopSignal",
-    "initContainers.lifecycle?.stopSignal",
-    "ephemeralContainers.lifecycle?.stopSignal",
-    "volumes.projected.sources.clusterTrustBundle",
-    "volumes.projected.sources.podCertificate",
-    "schedulingGroup",
-];
-
 /// Completes pod-level resources, if there are any, from the containers. This follows admission, which may add
 /// containers and their resources.
 pub(crate) fn default_pod_level_resources(spec: &mut Value) {
