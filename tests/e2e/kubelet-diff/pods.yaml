@@ -12,7 +12,7 @@ objects:
   kind: ConfigMap
   metadata: {name: config}
   data: {app.ini: "[server]\nport = 80\n", run.sh: "#!/bin/sh\n", LEVEL: info, 1st-key: $(LEVEL), empty: ""}
-  binaryData: {logo.bin: AP8Q}
+  binaryData: {logo.bin: YmluYXJ5}
 - {apiVersion: v1, kind: Secret, metadata: {name: secret}, stringData: {password: "pa$$word\n", tls.key: key, LEVEL: hidden}}
 - apiVersion: v1
   kind: Service

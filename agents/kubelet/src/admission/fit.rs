@@ -72,6 +72,13 @@ impl AdmittedPods {
         self.withdraw_resize(uid);
     }
 
+    /// Stops counting a force-deleted pod against others while its containers stop, since the scheduler has stopped too.
+    pub(crate) fn mark_gone(&self, uid: &str) {
+        if let Some(pod) = self.pods.lock().get_mut(uid) {
+            Arc::make_mut(pod).metadata.deletion_grace_period_seconds = Some(0);
+        }
+    }
+
     /// Gives up a pod's place among the deferred resizes.
     pub(crate) fn withdraw_resize(&self, uid: &str) {
         self.deferred.lock().retain(|pod| pod.metadata.uid.as_deref() != Some(uid));
@@ -146,8 +153,9 @@ impl AdmittedPods {
 /// Adds or replaces `pod` if it fits beside the other `pods`.
 fn allocate(pods: &mut HashMap<String, Arc<Pod>>, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
     let own = uid(pod);
-    let others: Vec<&Pod> =
+    let mut others: Vec<&Pod> =
         pods.iter().filter(|(uid, _)| **uid != own).map(|(_, pod)| pod.as_ref()).collect();
+    others.retain(|other| other.metadata.deletion_grace_period_seconds != Some(0));
     let rejection = rejection(pod, &others, node);
     if rejection.is_none() {
         pods.insert(own, pod.clone());
@@ -462,7 +470,9 @@ mod tests {
         admitted.remove("d");
         check(&admitted, &pod("f", port.clone()), None);
         let ports = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-        check(&admitted, &pod("g", port), Some(("NodePorts", ports)));
+        check(&admitted, &pod("g", port.clone()), Some(("NodePorts", ports)));
+        admitted.mark_gone("f");
+        check(&admitted, &pod("g", port), None);
     }
 
     #[test]

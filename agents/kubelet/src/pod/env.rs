@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secr
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::error::ResolveError;
-use crate::pod::object_cache::{FetchError, config_map_entries, secret_entries};
+use crate::pod::object_cache::{FetchError, secret_entries};
 use crate::pod::spec::all_containers;
 use crate::pod::{env_file, ephemeral};
 
@@ -82,7 +82,13 @@ pub(crate) fn environment(
         let prefix = from.prefix.as_deref().unwrap_or_default();
         let entries = if let Some(reference) = &from.config_map_ref {
             match given.config_maps.get(&reference.name).and_then(Option::as_ref) {
-                Some(map) => config_map_entries(map),
+                // `binaryData` is only for volumes.
+                Some(map) => map
+                    .data
+                    .iter()
+                    .flatten()
+                    .map(|(key, value)| (key.clone(), value.clone().into_bytes()))
+                    .collect(),
                 None if reference.optional == Some(true) => continue,
                 None => return Err(not_found("configmap", &reference.name)),
             }

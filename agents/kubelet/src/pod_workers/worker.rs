@@ -203,6 +203,9 @@ impl Worker {
         loop {
             let now = Timestamp::now();
             let mut desired = self.desired.borrow_and_update().clone();
+            if desired.gone {
+                self.shared.admitted.mark_gone(uid(&desired.pod));
+            }
             let observed = match observe(&self.node.cri, uid(&desired.pod)).await {
                 Ok(observed) => observed,
                 Err(error) => {
