@@ -551,7 +551,7 @@ fn conditions(
     };
     let sandbox = match inputs.observed.ready_sandbox() {
         Some(_) => Ok(()),
-        None => Err((String::new(), String::new())),
+        None => Err(("PodSandboxNotReady".to_owned(), "pod sandbox is not ready".to_owned())),
     };
     let mut all = vec![
         condition("PodReadyToStartContainers", sandbox, None),
