@@ -14,6 +14,7 @@ mod namespace_lifecycle;
 pub(crate) mod node_restriction;
 mod persistent_volume_claim_resize;
 mod pod_certificate_signing;
+mod pod_resize_validator;
 pub(crate) mod pod_security;
 mod pod_topology_labels;
 pub(crate) mod priority;
@@ -50,6 +51,7 @@ pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
         Arc::new(pod_certificate_signing::PodCertificateSigning),
         Arc::new(cluster_trust_bundle_attest::ClusterTrustBundleAttest),
         Arc::new(certificate_subject_restriction::CertificateSubjectRestriction),
+        Arc::new(pod_resize_validator::PodResizeValidator),
         Arc::new(resource_quota::ResourceQuota),
     ]
 }

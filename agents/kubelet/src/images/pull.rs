@@ -75,6 +75,7 @@ impl ImagePuller {
             ("Never", None) => {
                 let message = format!("Container image {name:?} is not present with pull policy of Never");
                 self.node.events.warning(object_ref.clone(), "ErrImageNeverPull", message.clone());
+                self.node.events.warning(object_ref.clone(), "Failed", "Error: ErrImageNeverPull");
                 return Err(StartFailure::Blocked(waiting("ErrImageNeverPull", message)));
             }
             _ => {}

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use client::k8s_openapi::api::core::v1::{Container as Spec, Pod, PodSpec};
+use client::k8s_openapi::api::core::v1::{Container as Spec, Pod, PodSpec, VolumeMount};
 
 use crate::pod::ephemeral;
 
@@ -24,6 +24,11 @@ pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Spe
 /// Returns whether an init container is a sidecar (KEP-753).
 pub(crate) fn is_sidecar(spec: &Spec) -> bool {
     spec.restart_policy.as_deref() == Some("Always")
+}
+
+/// Returns the absolute path of a mount in its container. The API allows a relative one, which runtimes do not.
+pub(crate) fn mount_path(mount: &VolumeMount) -> String {
+    format!("/{}", mount.mount_path.strip_prefix('/').unwrap_or(&mount.mount_path))
 }
 
 /// Returns whether the pod's phase is `Succeeded` or `Failed`.

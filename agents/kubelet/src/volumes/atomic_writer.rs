@@ -72,7 +72,7 @@ fn clean(path: &str) -> io::Result<String> {
 }
 
 fn fill(dir: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
-    fs::set_permissions(dir, Permissions::from_mode(0o755))?;
+    fs::set_permissions(dir, Permissions::from_mode(if group.is_some() { 0o2755 } else { 0o755 }))?;
     for (path, content) in files {
         write_file(&dir.join(path), content, group)?;
     }

@@ -5,22 +5,17 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
-use client::k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource, Pod};
+use client::k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use nix::mount::{MsFlags, mount};
 
 use crate::pod::resources::value;
+use crate::qos::pod_limits;
 
-/// Returns the size cap of a memory-backed volume, as upstream: the sum of the containers' memory limits, or
-/// node allocatable memory if that is lower or a limit is unset.
+/// Returns the size cap of a memory-backed volume, as upstream: the pod's memory limit, or node allocatable memory if
+/// that is lower.
 pub(super) fn memory_limit(pod: &Pod, allocatable_bytes: i128) -> i128 {
-    let limit = |container: &Container| {
-        let limits = container.resources.as_ref()?.limits.as_ref()?;
-        value(&limits.get("memory")?.0)
-    };
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let limits: Option<Vec<i128>> = containers.map(limit).collect();
-    let sum = limits.map(|limits| limits.iter().sum()).filter(|sum| *sum > 0);
-    sum.unwrap_or(allocatable_bytes).min(allocatable_bytes)
+    let limit = pod.spec.as_ref().and_then(|spec| pod_limits(spec).memory_bytes);
+    limit.map_or(allocatable_bytes, |limit| allocatable_bytes.min(limit.into()))
 }
 
 /// Creates the volume unless it exists, so that changes made by containers survive sandbox recreation.
@@ -36,18 +31,24 @@ pub(super) fn make(
         return Ok(());
     }
     fs::create_dir_all(dir)?;
-    let mut access = 0o777;
     if in_memory {
         let own = source.size_limit.as_ref().and_then(|limit| value(&limit.0)).filter(|limit| *limit > 0);
         let limit = own.map_or(memory_limit, |own| own.min(memory_limit));
         mount_memory(dir, Some(limit).filter(|limit| *limit > 0))?;
-        // As upstream, keep the sticky bit that tmpfs has by default.
-        access |= 0o1000;
     }
-    if let Some(group) = group {
-        chown(dir, None, Some(group))?;
-        access |= 0o2000;
+    open_up(dir, group)
+}
+
+/// Gives the root of a volume to all users, and new files in it to `group`.
+pub(super) fn open_up(dir: &Path, group: Option<u32>) -> io::Result<()> {
+    let current = fs::metadata(dir)?.mode() & 0o7777;
+    // As upstream, keep the sticky bit that tmpfs has by default.
+    let access = current | if group.is_some() { 0o2777 } else { 0o777 };
+    // A refresh that changes nothing must not wake the programs that watch the volume.
+    if access == current {
+        return Ok(());
     }
+    chown(dir, None, group)?;
     fs::set_permissions(dir, Permissions::from_mode(access))
 }
 

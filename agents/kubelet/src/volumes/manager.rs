@@ -455,9 +455,12 @@ impl VolumeManager {
         let in_memory = self.collect(files, content, volume).await?;
         fs::create_dir_all(&dir)?;
         if in_memory {
-            empty_dir::mount_memory(&dir, None)?;
+            empty_dir::mount_memory(
+                &dir,
+                Some(empty_dir::memory_limit(content.pod, content.node.memory_bytes)),
+            )?;
         }
-        fs::set_permissions(&dir, Permissions::from_mode(0o755))?;
+        empty_dir::open_up(&dir, group)?;
         atomic_writer::write(&dir, &files.files, group, content.now)?;
         Ok(dir)
     }
@@ -733,7 +736,7 @@ fn downward(
             let container = all_containers(spec)
                 .find(|container| container.name == name)
                 .ok_or_else(|| ResolveError::MissingContainer(name.to_owned()))?;
-            downward_api::resource(container, content.node, selector)?
+            downward_api::resource(content.pod, container, content.node, selector)?
         } else {
             continue;
         };

@@ -87,6 +87,9 @@ impl Strategy for PodStrategy {
     fn prepare_for_create(&self, fields: &mut Fields) {
         scheduling::merge_label_keys(fields);
         annotations::copy_app_armor_annotations(fields);
+        if let Some(spec) = fields.get_mut("spec") {
+            defaults::default_pod_level_resources(spec);
+        }
         let spec = fields.get("spec").unwrap_or(&Value::Null);
         let mut status = json!({"phase": "Pending", "qosClass": QosClass::of(&JsonPodSpec(spec)).as_str()});
         if !list(spec, &["schedulingGates"]).is_empty() {
@@ -98,6 +101,15 @@ impl Strategy for PodStrategy {
             }]);
         }
         fields.insert("status".into(), status);
+    }
+
+    fn prepare_for_update(&self, new: &mut Value, old: &Value) {
+        // A client that predates pod-level resources drops them.
+        if let Some(resources) = old["spec"].get("resources")
+            && let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut)
+        {
+            set_if_absent(spec, "resources", resources.clone());
+        }
     }
 
     fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {

@@ -72,7 +72,7 @@
     errors: ""
   updates: []
 - kind: networking.k8s.io/v1 ServiceCIDR
-  state: "partial: reports the masters' service range; additional ranges have no effect"
+  state: "done"
   defaults: []
   invalid:
   - with: {spec: {cidrs: null}}
