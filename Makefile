@@ -18,7 +18,9 @@ PARTS ?=
 # conformance test, such as `Netpol`, it selects among all of upstream's e2e tests.
 FOCUS ?=
 # The Ginkgo label filter of `make e2e`. The disruptive tests need SSH.
-E2E_LABELS ?= !Conformance && Feature: isEmpty && Provider: isEmpty && !Disruptive && !Flaky
+E2E_LABELS ?= !Conformance && Feature: isEmpty && !Disruptive && !Flaky
+# The tests that it skips: those of particular clouds, and those that need the kernel's NFS client if that is missing.
+E2E_SKIP ?= \[Provider:|gce-localssd$(shell grep -qw nfs /proc/filesystems || echo '|Driver: nfs|PersistentVolumes NFS')
 # Targets of `make fuzz`, and the time for each; empty means all.
 TARGETS ?=
 FUZZ_SECONDS ?= 300
@@ -107,7 +109,8 @@ conformance: build
 # Upstream's other e2e tests that need no opt-in feature, cloud or SSH, judged against the list of expected failures.
 e2e: build
 	@.ci/packages conformance
-	XEBEC=$(XEBEC) LABELS='$(E2E_LABELS)' TIMEOUT=$${TIMEOUT:-8h} EXPECTED_FAILURES=tests/e2e/testdata/e2e-expected-failures.txt \
+	XEBEC=$(XEBEC) LABELS='$(E2E_LABELS)' SKIP='$(E2E_SKIP)' TIMEOUT=$${TIMEOUT:-8h} \
+	  EXPECTED_FAILURES=tests/e2e/testdata/e2e-expected-failures.txt \
 	  tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
 
 # Runs the worker scenarios in a QEMU guest with cgroup v2, and joins upstream's kubelet there. SCENARIOS selects others.

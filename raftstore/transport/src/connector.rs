@@ -155,6 +155,7 @@ fn dial_with(address: &str, user_timeout: Option<Duration>) -> BoxFuture<'static
         let url = Uri::builder().scheme("http").authority(address.as_str()).path_and_query("/").build();
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
+        #[cfg(target_os = "linux")]
         tcp.set_tcp_user_timeout(user_timeout);
         let error = match tcp.oneshot(url.map_err(|error| failed(error.to_string()))?).await {
             Ok(stream) => return Ok(Box::new(stream.into_inner()) as Stream),

@@ -28,6 +28,20 @@ const FAILED: &str = "FailedResourceClaimCreation";
 /// What the names of the pod and the entry may take of 63 characters, beside two hyphens and the random suffix.
 const NAMES_LENGTH_MAX: usize = 56;
 
+/// Pods by the claims and templates that they name. All of them are also listed under the empty name.
+const BY_SOURCE: Index<Pod> = Index {
+    name: "resource-claim",
+    values: |pod| {
+        let names =
+            entries(pod).iter().flat_map(|it| [&it.resource_claim_name, &it.resource_claim_template_name]);
+        let mut values: Vec<_> = names.flatten().map(IndexValue::of).collect();
+        if !values.is_empty() {
+            values.push(IndexValue::of(""));
+        }
+        values
+    },
+};
+
 /// The controller. Keys identify pods.
 pub struct PodClaimsController {
     pods: Informer<Pod>,
@@ -44,21 +58,11 @@ impl PodClaimsController {
     /// Enqueues the pods whose spec names a claim or a template that has changed.
     fn enqueue_users<K: Kind>(&self, sources: &Informer<K>, queue: &Queue) {
         let (pods, queue) = (self.pods.clone(), queue.clone());
-        let values = |pod: &Pod| {
-            let names = entries(pod)
-                .iter()
-                .flat_map(|it| [&it.resource_claim_name, &it.resource_claim_template_name]);
-            names.flatten().map(IndexValue::of).collect()
-        };
         sources.on_change(move |change| {
             let Some(ObjectKey { namespace, name }) = change.new.as_deref().map(ObjectKey::of) else {
                 return;
             };
-            for pod in pods.find(
-                &Index { name: "resource-claim", values },
-                Some(&namespace),
-                &[IndexValue::of(name)],
-            ) {
+            for pod in pods.find(&BY_SOURCE, Some(&namespace), &[IndexValue::of(name)]) {
                 queue.add(ObjectKey::of(pod.as_ref()));
             }
         });
@@ -75,6 +79,7 @@ impl Controller for PodClaimsController {
     }
 
     fn watch(&self, queue: &Queue) {
+        self.pods.add_index(&BY_SOURCE);
         enqueue_controller_on_change::<Pod, _>(&self.claims, queue);
         self.enqueue_users(&self.claims, queue);
         self.enqueue_users(&self.templates, queue);
@@ -87,12 +92,7 @@ impl Controller for PodClaimsController {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        self.pods
-            .list()
-            .iter()
-            .filter(|pod| !entries(pod).is_empty())
-            .map(|pod| ObjectKey::of(pod.as_ref()))
-            .collect()
+        self.pods.find_keys(&BY_SOURCE, IndexValue::of(""))
     }
 
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {

@@ -237,7 +237,19 @@ fn recorded_snapshot() -> Result<()> {
     let error = masters.run(0, &["snapshot", "restore", &snapshot, "--dir", &dir])?.rejected()?;
     ensure!(error.contains("xebec import"), "{error}");
 
-    let (keys, objects): (String, Objects) = serde_json::from_slice(&gunzip("objects.json.gz")?)?;
+    let (keys, mut objects): (String, Objects) = serde_json::from_slice(&gunzip("objects.json.gz")?)?;
+    // The snapshot is of 1.36. Like a later kube-apiserver, an import adds what has gained a default since.
+    for (path, objects) in &mut objects {
+        for object in objects.values_mut() {
+            if path.ends_with("/csinodes") {
+                object["status"] = json!({});
+            } else if path.ends_with("/statefulsets") {
+                object["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"] = json!(1);
+            } else if path.ends_with("/csidrivers") {
+                object["spec"]["preventPodSchedulingIfMissing"] = json!(false);
+            }
+        }
+    }
     upstream::write_k3s_pki(Path::new(&pki))?;
     import(&mut masters, &snapshot, &pki, "server-ca.crt", &objects)?;
     masters.stop(0)?;

@@ -81,7 +81,7 @@
         replicas: 1
         revisionHistoryLimit: 10
         template: *template
-        updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
+        updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1, partition: 0}}
   invalid:
   - with: {spec: {podManagementPolicy: Random, volumeClaimTemplates: [{metadata: {name: data}, spec: {}}]}}
     errors: |
