@@ -10,8 +10,6 @@ import glob, json, os, re, sys
 kubernetes, api = sys.argv[1:]
 here = os.path.dirname(os.path.abspath(__file__))
 DISABLED_GROUPS = {"internal.apiserver.k8s.io"}
-# The published discovery documents have every feature gate on.
-DISABLED_SUBRESOURCES = {"csinodes/status"}
 VERBS = {"create": "c", "delete": "d", "deletecollection": "x", "get": "g", "list": "l", "patch": "p",
          "update": "u", "watch": "w"}
 
@@ -53,8 +51,6 @@ for item in [core] + aggregated["items"]:
             if r.get("categories"):
                 line.append("in=" + ",".join(r["categories"]))
             for s in r.get("subresources", []):
-                if f"{r['resource']}/{s['subresource']}" in DISABLED_SUBRESOURCES:
-                    continue
                 k = s["responseKind"]
                 sgv = f"{k['group']}/{k['version']}" if k["group"] else k["version"]
                 own = k["kind"] == r["responseKind"]["kind"] and not k["version"]

@@ -244,6 +244,7 @@
   spec: {attachRequired: false, podInfoOnMount: true, volumeLifecycleModes: [Persistent, Ephemeral]}
 - apiVersion: storage.k8s.io/v1
   kind: CSINode
+  status: {}
   spec: {drivers: [{name: csi.example.com, nodeID: n1, topologyKeys: [zone]}]}
 - apiVersion: storage.k8s.io/v1
   kind: CSIStorageCapacity

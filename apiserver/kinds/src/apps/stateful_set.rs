@@ -17,7 +17,7 @@ use crate::core::pod_template::{
     validate_workload_status,
 };
 use crate::field_ref::FieldRef;
-use crate::json::{Fields, ensure_object, field, semantic_eq, set_if_absent, set_if_zero};
+use crate::json::{Fields, ensure_object, field, set_if_absent, set_if_zero};
 use crate::name_rule::NameRule;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
@@ -79,32 +79,8 @@ impl Strategy for StatefulSetStrategy {
     }
 
     fn validate_update(&self, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
-        const MUTABLE_FIELDS: [&str; 7] = [
-            "replicas",
-            "ordinals",
-            "template",
-            "updateStrategy",
-            "revisionHistoryLimit",
-            "persistentVolumeClaimRetentionPolicy",
-            "minReadySeconds",
-        ];
-        let immutable_part = |field: &FieldRef<'_>| {
-            let mut spec = field.get("spec").value.clone();
-            if let Some(fields) = spec.as_object_mut() {
-                MUTABLE_FIELDS.iter().for_each(|name| {
-                    fields.remove(*name);
-                });
-            }
-            spec
-        };
-        if !semantic_eq(&immutable_part(new), &immutable_part(old)) {
-            new.get("spec").forbidden(
-                errors,
-                "updates to statefulset spec for fields other than 'replicas', \
-                 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', \
-                 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are \
-                 forbidden",
-            );
+        for name in ["selector", "volumeClaimTemplates", "serviceName", "podManagementPolicy"] {
+            new.get2("spec", name).require_unchanged(&old.get2("spec", name), errors);
         }
     }
 

@@ -164,17 +164,10 @@ impl Dialect {
         }
     }
 
-    /// Completes the items of a list and the values of a map.
+    /// Rewrites the references in the elements of a list or a map.
     fn complete_elements(self, value: &mut Value) {
         for keyword in ["items", "additionalProperties"] {
             if let Some(element) = value.get_mut(keyword).filter(|element| element.is_object()) {
-                let target = element["$ref"].as_str().unwrap_or_default();
-                // These types have their own JSON encodings.
-                let is_encoded =
-                    [".Quantity", ".Time", ".JSON", "OrStringArray"].iter().any(|end| target.ends_with(end));
-                if !is_encoded && element["format"] != "byte" {
-                    self.set_zero_default(element);
-                }
                 self.complete_elements(element);
                 self.rewrite_reference(element);
             }

@@ -245,9 +245,7 @@ fn workload_selectors_and_templates_are_validated() {
         kind("apps", "v1", "StatefulSet"),
         good,
         |new| new["spec"]["serviceName"] = json!("other"),
-        &[
-            "spec: Forbidden: updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy',",
-        ],
+        &[r#"spec.serviceName: Invalid value: "other": field is immutable"#],
     );
     let job = kind("batch", "v1", "Job");
     check(

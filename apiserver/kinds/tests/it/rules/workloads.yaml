@@ -91,7 +91,7 @@
   updates:
   - with: {spec: {serviceName: other}}
     errors: |
-      spec: Forbidden: updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy'...
+      spec.serviceName: Invalid value: "other": field is immutable
 - kind: autoscaling/v2 HorizontalPodAutoscaler
   defaults:
   - given: {spec: {behavior: {scaleDown: {selectPolicy: Min}}}}
