@@ -174,6 +174,7 @@
       -----END CERTIFICATE-----
 - apiVersion: certificates.k8s.io/v1
   kind: PodCertificateRequest
+  status: {}
   spec:
     signerName: example.com/web
     podName: web
@@ -185,6 +186,7 @@
     stubPKCS10Request: MH8wMwIBADAAMCowBQYDK2VwAyEAEyF/kwhg1W8cZsQnUnLQukgvIa2+3gazI/vEXRFsSu+gADAFBgMrZXADQQD7dzMuB0ZgcaDATaq9eN7BcbcN0R8+girA3ZDtsy0RCUD7eQhPGYWjVZLcheg2scsrKnGRbaHCQGHTQQ2L5PAC
 - apiVersion: storagemigration.k8s.io/v1
   kind: StorageVersionMigration
+  status: {}
   spec: {resource: {group: example.com, resource: widgets}}
 - apiVersion: certificates.k8s.io/v1
   kind: CertificateSigningRequest
@@ -328,6 +330,7 @@
   endpoints: [{addresses: [10.0.0.1]}, {addresses: [10.0.0.2]}, {addresses: [10.0.0.3]}, {addresses: [10.0.0.4]}]
 - apiVersion: resource.k8s.io/v1
   kind: DeviceTaintRule
+  status: {}
   spec: {deviceSelector: {pool: n1}, taint: {key: repair, value: fan, effect: NoExecute, timeAdded: "2026-01-01T00:00:00Z"}}
 - apiVersion: resource.k8s.io/v1
   kind: DeviceClass

@@ -461,7 +461,8 @@ impl RuntimeManager {
             let found = exists(self.node.objects.secret(namespace, &name, true).await)?;
             given.secrets.insert(name, found);
         }
-        let locations = self.volumes.locations(pod).await?;
+        let node = self.node.nodes.get(&client::ObjectKey::new("", &self.node.config.node_name));
+        let locations = self.volumes.locations(pod, node.as_deref()).await?;
         let mut budget = Budget::new("the environment variable files", env::EXEC_BYTES_MAX);
         for wanted in env_file::references(spec) {
             let location = locations

@@ -225,14 +225,18 @@ impl VolumeManager {
     }
 
     /// Returns the host locations of a pod's volumes, by name.
-    pub(crate) async fn locations(&self, pod: &Pod) -> Result<BTreeMap<String, VolumeLocation>, VolumeError> {
+    pub(crate) async fn locations(
+        &self,
+        pod: &Pod,
+        node: Option<&Node>,
+    ) -> Result<BTreeMap<String, VolumeLocation>, VolumeError> {
         let mut locations = BTreeMap::new();
         for volume in volumes(pod).filter(|volume| !is_external(volume)).chain(used_external(pod)) {
             let known = self.resolved.lock().get(&key(pod, volume)).cloned();
             let location = match (known, &volume.host_path) {
                 (Some(mounted), _) => mounted.location,
-                // A previous kubelet set up this volume, so resolve it again.
-                (None, _) if is_external(volume) => self.mount(pod, volume, None).await?,
+                // A previous kubelet set up this volume, or an ephemeral container is the first to use it.
+                (None, _) if is_external(volume) => self.mount(pod, volume, node).await?,
                 (None, host_path) => VolumeLocation {
                     path: host_path.as_ref().map_or_else(
                         || self.dir(pod, volume),
@@ -260,9 +264,12 @@ impl VolumeManager {
             |error| VolumeError::Unresolved { volume: volume.name.clone(), source: Box::new(error) };
         let Resolved { name, backing, bound } = self.resolve(pod, volume).await.map_err(unresolved)?;
         // A pod that names its node has bypassed the scheduler's check.
-        if let (Some(bound), Some(node)) = (&bound, node)
-            && !is_reachable(&bound.volume, node)
-        {
+        let is_accessible = match (&bound, node) {
+            (Some(bound), Some(node)) => is_reachable(&bound.volume, node),
+            // Until the Node is known, the path may name another disk than the volume's.
+            _ => !matches!(backing, Backing::Local(_) | Backing::Device(_)),
+        };
+        if !is_accessible {
             return Err(VolumeError::NodeAffinity(name));
         }
         let plugin = backing.plugin();

@@ -11,7 +11,7 @@ use client::k8s_openapi::api::core::v1::{
 use client::k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use client::kube::ResourceExt;
 use client::pod_resources::{Section, container_amounts, requests};
-use client::resource_claims::{CLASS_RESOURCE_PREFIX, name_prefix, owner_reference};
+use client::resource_claims::{CLASS_RESOURCE_PREFIX, DEVICES_MAX, name_prefix, owner_reference};
 use serde_json::json;
 
 /// The names of classes, by extended resource.
@@ -91,9 +91,9 @@ pub(super) fn claim(pod: &Pod, providers: &Providers) -> (ResourceClaim, PodExte
                 map(need, need);
                 continue;
             }
-            // An init container borrows from those that start after it.
+            // An init container borrows from those that start after it. A claim with more lenders is rejected anyway.
             let mut missing = need.count;
-            let mut lenders = needs[index..].iter().filter(|later| !later.is_temporary);
+            let mut lenders = needs[index..].iter().filter(|later| !later.is_temporary).take(DEVICES_MAX);
             while missing > 0
                 && let Some(lender) = lenders.next()
             {

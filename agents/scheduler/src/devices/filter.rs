@@ -25,6 +25,9 @@ use crate::snapshot::{Devices, NodeView, Resources};
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 /// The most claims of one pod. Other pods wait while they are written.
 const CLAIMS_MAX: usize = 256;
+/// The JSON size of a pod's allocations for all nodes together, each of which repeats the claim's parameters. One is
+/// usually below 1 KiB. Beyond this, the pod chooses among the nodes that have been tried.
+const ALLOCATION_BYTES_MAX: usize = 8 << 20;
 
 /// Returns whether a pod's placement may depend on claims, classes and slices.
 pub(crate) fn may_need_devices(pod: &Pod) -> bool {
@@ -60,7 +63,8 @@ pub(crate) struct PodDevices {
 #[derive(Debug, Default)]
 struct Memo {
     effort: Effort,
-    extended: BTreeMap<Providers, (Demand, PodExtendedResourceClaimStatus)>,
+    extended: BTreeMap<Providers, Result<(Demand, PodExtendedResourceClaimStatus), DeviceError>>,
+    allocation_bytes: usize,
     by_node: BTreeMap<String, Result<Arc<Assignment>, DeviceError>>,
 }
 
@@ -155,11 +159,14 @@ impl PodDevices {
         let providers = self.providers_on(node);
         if !providers.is_empty() && !memo.extended.contains_key(&providers) {
             let (claim, status) = extended::claim(&self.pod, &providers);
-            let demand = Demand::new(Arc::new(claim), &self.classes, &mut memo.effort.budget)?;
-            memo.extended.insert(providers.clone(), (demand, status));
+            let demand = Demand::new(Arc::new(claim), &self.classes, &mut memo.effort.budget);
+            memo.extended.insert(providers.clone(), demand.map(|demand| (demand, status)));
         }
-        let (new_demand, status) =
-            memo.extended.get(&providers).map(|(demand, status)| (demand, status)).unzip();
+        let (new_demand, status) = match memo.extended.get(&providers) {
+            Some(Ok((demand, status))) => (Some(demand), Some(status)),
+            Some(Err(error)) => return Err(error.clone()),
+            None => (None, None),
+        };
         let mut demands: Vec<&Demand> = self.demands.iter().collect();
         match &self.extended_claim {
             None => demands.extend(new_demand),
@@ -169,6 +176,9 @@ impl PodDevices {
         let picks = allocate(&demands, &self.inventory, &node.node, &mut memo.effort)?;
         let mut assignment = Assignment { extended: status.cloned(), ..Assignment::default() };
         for demand in demands {
+            if memo.allocation_bytes > ALLOCATION_BYTES_MAX {
+                return Err(DeviceError::TooComplex);
+            }
             let own: Vec<_> = picks.iter().filter(|pick| pick.is_for(demand)).collect();
             for alternatives in &demand.requests {
                 let passed_over = alternatives
@@ -176,7 +186,10 @@ impl PodDevices {
                     .take_while(|it| own.iter().all(|pick| pick.alternative.name != it.name));
                 assignment.compromises += passed_over.count();
             }
-            assignment.allocations.push((demand.claim.clone(), result::allocation(demand, &own, &node.node)));
+            let allocation = result::allocation(demand, &own, &node.node);
+            memo.allocation_bytes +=
+                serde_json::to_vec(&(&allocation, status)).expect("invariant: API types serialize").len();
+            assignment.allocations.push((demand.claim.clone(), allocation));
         }
         Ok(assignment)
     }

@@ -167,3 +167,21 @@ fn init_containers_borrow_extended_resources() {
         "abcab"
     );
 }
+
+#[test]
+fn large_parameters_are_not_copied_for_every_node() {
+    let feasible_nodes = |parameter_bytes: usize| {
+        let config = json!({"opaque": {"driver": "d.io", "parameters": {"p": "x".repeat(parameter_bytes)}}});
+        let claim = typed(json!({"spec": {"devices": {"config": vec![config; 32]}}}));
+        let pod = typed(json!({"spec": {"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}}));
+        let inventory = || Ok(Inventory::default());
+        let devices =
+            PodDevices::new(pod, |_| Some(Arc::clone(&claim)), Vec::new(), inventory, Timestamp::UNIX_EPOCH);
+        let devices = devices.expect("a valid claim");
+        let nodes =
+            (0..500).map(|number| NodeView::new(typed(json!({"metadata": {"name": format!("n{number}")}}))));
+        nodes.filter(|node| devices.assignment(node).is_ok()).count()
+    };
+    assert_eq!(feasible_nodes(100), 500);
+    assert!((1..50).contains(&feasible_nodes(10_000)));
+}

@@ -372,23 +372,21 @@ async fn pod_subresources_cannot_set_labels_or_the_mirror_annotation() {
 }
 
 #[tokio::test]
-async fn every_write_of_a_kind_that_is_not_enforced_gets_a_warning() {
+async fn write_that_adds_a_field_that_is_not_enforced_gets_a_warning() {
     let api = Api::start().await;
-    let ranges = "/apis/networking.k8s.io/v1/servicecidrs";
-    let path = format!("{ranges}/more");
-    let range = json!({
-        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "more"},
-        "spec": {"cidrs": ["10.200.0.0/24"]},
-    });
+    let drivers = "/apis/storage.k8s.io/v1/csidrivers";
+    let path = format!("{drivers}/d");
+    let mut driver = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIDriver", "metadata": {"name": "d"}, "spec": {}});
+    assert_eq!(api.post(drivers, &driver).await.headers.get("warning"), None);
+    driver["spec"]["seLinuxMount"] = json!(true);
+    let patched = api.patch(&path, "application/merge-patch+json", &driver).await;
+    driver["metadata"]["name"] = json!("other");
     let writes = [
-        api.post(&format!("{ranges}?dryRun=All"), &range).await,
-        api.post(ranges, &range).await,
-        api.put(&path, &range).await,
-        api.patch(&path, "application/merge-patch+json", &json!({})).await,
-        api.patch(&format!("{path}?fieldManager=t"), "application/apply-patch+yaml", &range).await,
+        patched,
+        api.post(&format!("{drivers}?dryRun=All"), &driver).await,
+        api.patch(&format!("{drivers}/other?fieldManager=t"), "application/apply-patch+yaml", &driver).await,
     ];
-    let expected = "299 - \"ServiceCIDR is stored but not enforced by this cluster: cluster IPs are allocated only from \
-         the masters' service range\"";
+    let expected = "299 - \"spec.seLinuxMount: stored but not enforced by this cluster: SELinux labels are not applied\"";
     for reply in writes {
         assert_eq!(
             reply.headers.get_all("warning").iter().collect::<Vec<_>>(),

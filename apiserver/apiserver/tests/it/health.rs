@@ -51,9 +51,8 @@ async fn debugging_pages_are_text_unless_their_kind_is_requested() {
     let api = Api::start().await;
     api.server.publish_flags([("name".to_owned(), "a".to_owned())].into());
     let healthy = r#"kubernetes_healthcheck{name="etcd",type="readyz"} 1"#;
-    for (path, line) in
-        [("/statusz", "Emulation version: 1."), ("/flagz", "name=a"), ("/metrics/slis", healthy)]
-    {
+    let version = format!("Emulation version: 1.{}", resources::version::KUBERNETES_MINOR);
+    for (path, line) in [("/statusz", version.as_str()), ("/flagz", "name=a"), ("/metrics/slis", healthy)] {
         assert!(
             String::from_utf8_lossy(&api.get(path).await.bytes).lines().any(|found| found == line),
             "{path}"

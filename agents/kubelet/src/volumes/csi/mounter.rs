@@ -350,7 +350,10 @@ impl CsiVolumes {
         self.undo(&driver, "/csi.v1.Node/NodeUnpublishVolume", request, &target).await?;
         if record.is_staged_by(&driver) {
             let node_dir = record.node_dir();
-            record.save(&self.root_dir.join(&node_dir)).map_err(CsiError::io(&node_dir))?;
+            // Removing this pod may be what frees a full disk. Only a restart before the unstaging needs the file.
+            if let Err(error) = record.save(&self.root_dir.join(&node_dir)) {
+                tracing::warn!(volume = record.volume_handle, %error, "failed to record a staged volume");
+            }
             self.mounts.lock().insert(node_dir, Mount { record: record.clone(), phase: Phase::Unpublished });
         }
         Ok(())
