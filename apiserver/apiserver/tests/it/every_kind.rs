@@ -244,6 +244,10 @@ impl<'a> KindTest<'a> {
             terminating["spec"]["finalizers"] = json!([]);
             self.api.put(&format!("{}/finalize", self.path), &terminating).await.expect(200);
         }
+        if self.kind.gvk.kind == "VolumeAttributesClass" {
+            // The protection controller does not run here.
+            self.api.merge(&self.path, &json!({"metadata": {"finalizers": null}})).await;
+        }
         self.wait_for_cleanup().await;
         let gone = self.api.get(&self.path).await.expect(404);
         let resource = self.kind.group_resource();
