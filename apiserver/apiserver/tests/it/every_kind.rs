@@ -219,7 +219,9 @@ impl<'a> KindTest<'a> {
             let of = |field: &str| column[field].as_str().unwrap_or_default();
             let shown = match of("name") {
                 // These cells depend on the current time.
-                "Age" | "Created At" | "Last Seen" | "First Seen" | "Duration" => "(time)".to_owned(),
+                "Age" | "Created At" | "Last Seen" | "First Seen" | "Duration" | "TimeAdded" => {
+                    "(time)".to_owned()
+                }
                 // A Job's selector contains its UID.
                 "Selector" if self.kind.gvk.kind == "Job" => "(uid)".to_owned(),
                 _ => cell.as_str().map_or_else(|| cell.to_string(), str::to_owned),
