@@ -418,14 +418,15 @@ impl RuntimeManager {
     /// Removes a pod's directories and cgroups.
     pub(crate) async fn clean_up(&self, pod: &Pod) -> std::io::Result<()> {
         let identity = PodIdentity::of(pod);
-        self.volumes.tear_down(&identity.uid).await?;
+        self.volumes.release(&identity.uid).await?;
         let logs = identity.log_dir(&self.node.config);
         if logs.exists() {
             fs::remove_dir_all(&logs)?;
         }
         log_links::remove_dangling(&self.node.config, &logs);
         cgroups::remove_pod(&self.node.config, &identity.uid).await;
-        Ok(())
+        // This comes last: if the kubelet stops meanwhile, the directory is the only record of what is left.
+        self.volumes.remove_pod_dir(&identity.uid).await
     }
 
     async fn container_config(

@@ -378,9 +378,8 @@ impl VolumeManager {
         Ok(Resolved { name, backing, bound: Some(Box::new(Bound { claim, volume: found })) })
     }
 
-    /// Unmounts and removes a pod's directory.
-    pub(crate) async fn tear_down(&self, uid: &str) -> io::Result<()> {
-        self.release(uid).await?;
+    /// Removes the directory of a pod whose volumes have been [released](Self::release).
+    pub(crate) async fn remove_pod_dir(&self, uid: &str) -> io::Result<()> {
         unmount_and_remove(self.pod_dir(uid)).await
     }
 
