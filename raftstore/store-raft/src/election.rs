@@ -9,9 +9,9 @@ use store_election::{Timer, Voter};
 /// The round-trip time from which replication is pipelined. Below it, larger batches gain more than overlap does.
 const PIPELINE_DISTANCE_MIN: Duration = Duration::from_millis(10);
 /// Rounds per round trip in a pipeline. A write waits for at most this fraction of one before it is sent.
-const ROUNDS_PER_TRIP: u32 = 8;
+const ROUNDS_PER_TRIP: u32 = 24;
 /// Maximum number of rounds, and of appends to one follower, in flight.
-pub(crate) const PIPELINE_DEPTH: usize = 16;
+pub(crate) const PIPELINE_DEPTH: usize = 48;
 
 /// The election state. Neither lock is held across an await, or while the other is taken.
 #[derive(Debug)]

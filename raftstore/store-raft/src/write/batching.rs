@@ -98,7 +98,11 @@ impl<E: Env> Batcher<E> {
         let before = &self.queue.last_round;
         let mut rounds = FuturesUnordered::new();
         loop {
-            let writers = concurrent_writers(before.load(Ordering::Relaxed), waiting.len());
+            let writers = match self.state.election.pipeline_spacing() {
+                // The writers of the previous round are still waiting for it, so lingering would gain none.
+                Some(_) => None,
+                None => concurrent_writers(before.load(Ordering::Relaxed), waiting.len()),
+            };
             let take = take::<E>(&mut waiting, writers.unwrap_or(1).min(ROUND_MAX));
             let mut taken =
                 match select(self.state.stopping(), pin!(while_completing(&mut rounds, take))).await {
