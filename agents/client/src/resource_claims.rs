@@ -1,10 +1,12 @@
 //! The rules of dynamic resource allocation on which the scheduler, the controllers and the kubelet must agree. The
 //! upstream counterpart is `k8s.io/dynamic-resource-allocation/resourceclaim`.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::{Pod, PodExtendedResourceClaimStatus, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, DeviceToleration,
-    ResourceClaim, ResourceClaimConsumerReference,
+    ResourceClaim, ResourceClaimConsumerReference, ResourceSlice,
 };
 use kube::ResourceExt;
 pub use resources::quota::devices::{CLASS_RESOURCE_PREFIX, DEVICES_MAX};
@@ -167,6 +169,13 @@ pub type DeviceId<'a> = [&'a str; 3];
 /// Identifies an allocated device.
 pub fn device_id(result: &DeviceRequestAllocationResult) -> DeviceId<'_> {
     [&result.driver, &result.pool, &result.device]
+}
+
+/// Keeps those slices of a pool that have the highest generation.
+pub fn newest_slices(mut pool: Vec<Arc<ResourceSlice>>) -> Vec<Arc<ResourceSlice>> {
+    let newest = pool.iter().map(|slice| slice.spec.pool.generation).max();
+    pool.retain(|slice| Some(slice.spec.pool.generation) == newest);
+    pool
 }
 
 /// Returns whether a rule taints a device. One without a selector taints none.

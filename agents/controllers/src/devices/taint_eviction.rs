@@ -12,7 +12,9 @@ use client::k8s_openapi::api::resource::v1::{
 };
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use client::kube::ResourceExt;
-use client::resource_claims::{consumers, device_id, devices, is_reserved_for, rule_selects, tolerates};
+use client::resource_claims::{
+    consumers, device_id, devices, is_reserved_for, newest_slices, rule_selects, tolerates,
+};
 use client::{Informer, Informers, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
@@ -48,24 +50,19 @@ impl DeviceTaintEvictionController {
         }
     }
 
-    /// Returns the `NoExecute` taints of a device, from its driver and from rules.
-    fn taints(&self, result: &DeviceRequestAllocationResult) -> Vec<DeviceTaint> {
+    /// Returns the `NoExecute` taints of a device that is used on `node`, from its driver and from rules.
+    fn taints(&self, result: &DeviceRequestAllocationResult, node: &str) -> Vec<DeviceTaint> {
         let index = Index {
             name: "pool",
             values: |slice: &ResourceSlice| vec![IndexValue::of(&slice.spec.pool.name)],
         };
         let mut pool = self.slices.find(&index, None, &[IndexValue::of(&result.pool)]);
         pool.retain(|slice| slice.spec.driver == result.driver && slice.spec.pool.name == result.pool);
-        let newest = pool.iter().map(|slice| slice.spec.pool.generation).max();
-        pool.retain(|slice| Some(slice.spec.pool.generation) == newest);
-        let published = pool.iter().flat_map(|slice| slice.spec.devices.iter().flatten());
-        let own = published
-            .filter(|device| device.name == result.device)
-            .flat_map(|device| device.taints.iter().flatten());
+        let own = published_taints(pool, &result.device, node);
         let rules = self.rules.list();
         let of_rules =
             rules.iter().filter(|rule| rule_selects(rule, device_id(result))).map(|rule| &rule.spec.taint);
-        own.chain(of_rules).filter(|taint| taint.effect == NO_EXECUTE).cloned().collect()
+        own.iter().chain(of_rules).filter(|taint| taint.effect == NO_EXECUTE).cloned().collect()
     }
 
     /// Returns the pods that an eviction would delete.
@@ -79,14 +76,18 @@ impl DeviceTaintEvictionController {
     }
 
     fn plan_eviction(&self, claim: &ResourceClaim, now: Timestamp) -> Plan {
-        let of_device =
-            |result| self.taints(result).iter().filter_map(|taint| eviction_time(result, taint)).min();
-        let Some(due) = devices(claim).iter().filter_map(of_device).min() else { return Plan::default() };
-        if due > now {
-            return Plan { actions: Vec::new(), requeue_after: Some(due.duration_since(now).unsigned_abs()) };
-        }
         let mut actions = Vec::new();
+        let mut delays = Vec::new();
         for pod in self.users(claim) {
+            let node = node_name(&pod);
+            let of_device = |result| {
+                self.taints(result, node).iter().filter_map(|taint| eviction_time(result, taint)).min()
+            };
+            let Some(due) = devices(claim).iter().filter_map(of_device).min() else { continue };
+            if due > now {
+                delays.push(due.duration_since(now).unsigned_abs());
+                continue;
+            }
             let message = "Device Taint manager: deleting due to NoExecute taint";
             actions.push(mark_disrupted(&pod, "DeletionByDeviceTaintManager", message, None, now));
             actions.push(Action::normal(
@@ -96,7 +97,7 @@ impl DeviceTaintEvictionController {
             ));
             actions.push(Action::delete(pod.as_ref(), ""));
         }
-        actions.into()
+        Plan { actions, requeue_after: delays.into_iter().min() }
     }
 
     fn plan_status(&self, rule: &DeviceTaintRule, now: Timestamp) -> Plan {
@@ -203,6 +204,15 @@ fn enqueue_with_device(
     }
 }
 
+/// Returns the taints that the slices of a pool put on a device. Those of other nodes do not count, because a node can
+/// write any pool name.
+fn published_taints(mut pool: Vec<Arc<ResourceSlice>>, device: &str, node: &str) -> Vec<DeviceTaint> {
+    pool.retain(|slice| slice.spec.node_name.as_deref().is_none_or(|owner| owner == node));
+    let pool = newest_slices(pool);
+    let published = pool.iter().flat_map(|slice| slice.spec.devices.iter().flatten());
+    published.filter(|it| it.name == device).flat_map(|it| it.taints.iter().flatten()).cloned().collect()
+}
+
 /// Returns when a taint evicts the users of a device, or `None` if it is tolerated for ever.
 fn eviction_time(result: &DeviceRequestAllocationResult, taint: &DeviceTaint) -> Option<Timestamp> {
     let matching = result.tolerations.iter().flatten().filter(|toleration| tolerates(toleration, taint));
@@ -210,4 +220,32 @@ fn eviction_time(result: &DeviceRequestAllocationResult, taint: &DeviceTaint) ->
     let seconds = limits.into_iter().min().unwrap_or(0).max(0);
     let added = taint.time_added.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
     added.checked_add(SignedDuration::from_secs(seconds)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tainting(key: &str, node: Option<&str>, generation: i64) -> Arc<ResourceSlice> {
+        let slice = json!({"spec": {
+            "driver": "d.io", "nodeName": node,
+            "pool": {"name": "p", "generation": generation, "resourceSliceCount": 1},
+            "devices": [{"name": "gpu", "taints": [{"key": key, "effect": NO_EXECUTE}]}],
+        }});
+        Arc::new(serde_json::from_value(slice).expect("a valid slice"))
+    }
+
+    #[test]
+    fn another_node_can_neither_add_nor_hide_a_taint() {
+        for owner in [Some("n"), None] {
+            let pool = vec![
+                tainting("old", owner, 1),
+                tainting("real", owner, 2),
+                tainting("forged", Some("other"), 3),
+            ];
+            let keys: Vec<String> =
+                published_taints(pool, "gpu", "n").into_iter().map(|taint| taint.key).collect();
+            assert_eq!(keys, ["real"]);
+        }
+    }
 }

@@ -9,7 +9,7 @@ use client::k8s_openapi::api::resource::v1::{
 };
 use client::k8s_openapi::apimachinery::pkg::api::resource;
 use client::node_selector;
-use client::resource_claims::{DeviceId, device_id, rule_selects};
+use client::resource_claims::{DeviceId, device_id, newest_slices, rule_selects};
 use resources::Quantity;
 
 /// Parses a quantity that the API server has validated.
@@ -113,9 +113,7 @@ impl Inventory {
             pools.entry((&slice.spec.driver, &slice.spec.pool.name)).or_default().push(slice.clone());
         }
         let mut inventory = Inventory { rules, ..Inventory::default() };
-        for mut pool in pools.into_values() {
-            let newest = pool.iter().map(|slice| slice.spec.pool.generation).max();
-            pool.retain(|slice| Some(slice.spec.pool.generation) == newest);
+        for pool in pools.into_values().flat_map(current_pools) {
             let Some(offers) = inventory.read_pool(&pool) else {
                 inventory.unusable.extend(pool);
                 continue;
@@ -131,6 +129,9 @@ impl Inventory {
 
     /// Adds the counters of a pool, and returns its devices if it is usable.
     fn read_pool(&mut self, pool: &[Arc<ResourceSlice>]) -> Option<Vec<Offer>> {
+        if !is_complete(pool) {
+            return None;
+        }
         let mut counter_sets = BTreeMap::new();
         for set in pool.iter().flat_map(|slice| slice.spec.shared_counters.iter().flatten()) {
             let indexes: BTreeMap<&String, usize> =
@@ -143,9 +144,6 @@ impl Inventory {
         let mut names = BTreeSet::new();
         let mut offers = Vec::new();
         for slice in pool {
-            if usize::try_from(slice.spec.pool.resource_slice_count) != Ok(pool.len()) {
-                return None;
-            }
             for (position, device) in slice.spec.devices.iter().flatten().enumerate() {
                 if !names.insert(&device.name) {
                     return None;
@@ -207,6 +205,37 @@ impl Inventory {
         let all = offer.device().taints.iter().flatten().chain(of_rules);
         all.filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
     }
+}
+
+/// Groups the slices that have one pool name, and drops the outdated ones.
+///
+/// A node can write any pool name and generation, but only its own `nodeName`. So the slices of one node, or of none, are
+/// not combined with another node's if they are complete by themselves.
+fn current_pools(slices: Vec<Arc<ResourceSlice>>) -> Vec<Vec<Arc<ResourceSlice>>> {
+    let mut by_node: BTreeMap<Option<String>, Vec<_>> = BTreeMap::new();
+    for slice in slices {
+        by_node.entry(slice.spec.node_name.clone()).or_default().push(slice);
+    }
+    let mut joint = newest_slices(by_node.remove(&None).unwrap_or_default());
+    if !joint.is_empty() && is_complete(&joint) {
+        return vec![joint];
+    }
+    let generation = |pool: &[Arc<ResourceSlice>]| pool.first().map(|slice| slice.spec.pool.generation);
+    let central_generation = generation(&joint);
+    let mut pools = Vec::new();
+    for own in by_node.into_values().map(newest_slices) {
+        if is_complete(&own) && generation(&own) > central_generation {
+            pools.push(own);
+        } else {
+            joint.extend(own);
+        }
+    }
+    pools.push(newest_slices(joint));
+    pools
+}
+
+fn is_complete(pool: &[Arc<ResourceSlice>]) -> bool {
+    pool.iter().all(|slice| usize::try_from(slice.spec.pool.resource_slice_count) == Ok(pool.len()))
 }
 
 /// Returns whether a device or an allocation with this selector is available on a node.

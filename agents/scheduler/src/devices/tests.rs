@@ -145,6 +145,30 @@ fn a_pool_is_unusable_while_it_is_being_replaced() {
 }
 
 #[test]
+fn another_node_cannot_hide_a_pool() {
+    for owner in [json!("n"), Value::Null] {
+        for (generation, count) in [(1, 1), (1, 2), (9, 1), (9, 2)] {
+            let mut pool = Pool::of([json!({})]);
+            for slice in &mut pool.slices {
+                slice["spec"]["nodeName"] = owner.clone();
+            }
+            let forged = json!({"name": "p", "generation": generation, "resourceSliceCount": count});
+            pool.slices.push(json!({"spec": {"driver": "d.io", "nodeName": "other", "pool": forged}}));
+            pool.expect(&[json!({"allocationMode": "All"})], Some("0"));
+        }
+    }
+}
+
+#[test]
+fn a_pool_can_span_nodes() {
+    for owner in [json!("other"), Value::Null] {
+        let mut pool = Pool::of([partition(4)]);
+        pool.slices[1]["spec"]["nodeName"] = owner;
+        pool.expect(&[json!({})], Some("0"));
+    }
+}
+
+#[test]
 fn a_hopeless_search_ends() {
     Pool::of((0..15).map(on_bus)).expect(&vec![json!({}); 16], None);
     let mut pool = Pool::of((0..124).map(|index| on_bus(index % 31)));
