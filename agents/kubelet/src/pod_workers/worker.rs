@@ -565,9 +565,6 @@ impl Worker {
         });
         // Release the resources first, since the scheduler may reuse them as soon as it sees this status.
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
-            if self.sync_state.holds_claims {
-                return None;
-            }
             self.shared.admitted.remove(uid(&desired.pod));
             self.shared.devices.expect_release(uid(&desired.pod));
         }

@@ -96,12 +96,16 @@ pub(crate) fn status(inputs: &StatusInputs) -> PodStatus {
         _ => phase(spec, &init_statuses, &statuses),
     };
     let is_final = |phase: &str| matches!(phase, "Succeeded" | "Failed");
-    if is_final(phase) && !runs {
+    let is_released = !runs && !inputs.sync_state.holds_claims;
+    if is_final(phase) && is_released {
         mark_terminated(&mut init_statuses, &mut statuses);
     }
-    // Delay a terminal phase until all containers have stopped: controllers rely on that to replace the pod.
+    // Delay a terminal phase until all containers have stopped and all claims are unprepared: controllers rely on
+    // that to replace the pod and to free its devices.
     let reported_phase = match old.phase.as_deref() {
-        before if runs && is_final(phase) && !before.is_some_and(is_final) => before.unwrap_or("Pending"),
+        before if !is_released && is_final(phase) && !before.is_some_and(is_final) => {
+            before.unwrap_or("Pending")
+        }
         _ => phase,
     };
     let mut status = PodStatus { phase: Some(reported_phase.to_owned()), ..PodStatus::default() };

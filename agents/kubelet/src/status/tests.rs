@@ -110,6 +110,19 @@ fn evicted_pod_fails_once_its_containers_stop() {
 }
 
 #[test]
+fn stopped_pod_with_prepared_claims_is_neither_ready_nor_terminal() {
+    let mut pod = pod("Never", &[]);
+    pod.status = Some(generate(&pod, &observed(true, vec![container("c", 0, State::Running)]), false));
+    let stopped = observed(false, vec![container("c", 0, exited(0))]);
+    for (holds_claims, phase) in [(true, "Running"), (false, "Succeeded")] {
+        let status = generate_with(SyncState { holds_claims, ..SyncState::default() }, &pod, &stopped, false);
+        assert_eq!(status.phase.as_deref(), Some(phase));
+        assert!(status.conditions.iter().flatten().any(|it| it.type_ == "Ready" && it.status == "False"));
+        pod.status = Some(status);
+    }
+}
+
+#[test]
 fn pod_is_not_terminal_until_sidecars_stop() {
     let pod = pod("Never", &[sidecar("s")]);
     check(&pod, &[("c", exited(0)), ("s", State::Running)], false, "Running");
