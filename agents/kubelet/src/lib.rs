@@ -42,6 +42,7 @@ pub mod hollow;
 mod host_layout;
 mod images;
 mod jobs;
+mod keyed_mutex;
 #[cfg(test)]
 mod live_tests;
 mod log_links;

@@ -1,7 +1,7 @@
 //! Keeps which claims are prepared, and for which pods.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::{fs, io};
 
 use client::k8s_openapi::api::core::v1::{Container, Pod};
@@ -13,13 +13,13 @@ use client::resource_claims::{
 use k8s_cri::v1::CdiDevice;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedMutexGuard;
 
 use super::api::{Claim, Device};
 use super::drivers::Drivers;
 use super::error::PrepareError;
 use crate::checkpoint::Checkpoint;
 use crate::context::NodeContext;
+use crate::keyed_mutex::KeyedMutex;
 use crate::pod::identity::runtime_uid;
 
 const CHECKPOINT_FILE: &str = "resource-claims.json";
@@ -59,7 +59,7 @@ pub(crate) struct ClaimManager {
     state: Mutex<State>,
     checkpoint: Checkpoint,
     /// A record changes only during its turn, so a slow driver delays only the pods that share the claim.
-    turns: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    turns: KeyedMutex<String>,
 }
 
 impl ClaimManager {
@@ -77,18 +77,7 @@ impl ClaimManager {
         }
         state.boot_id = boot_id.to_owned();
         let drivers = Arc::new(Drivers::new(node.clone()));
-        Ok(ClaimManager { node, drivers, state: Mutex::new(state), checkpoint, turns: Mutex::default() })
-    }
-
-    async fn turn(&self, key: &str) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut turns = self.turns.lock();
-            turns.retain(|_, lock| lock.strong_count() > 0);
-            let lock = turns.get(key).and_then(Weak::upgrade).unwrap_or_default();
-            turns.insert(key.to_owned(), Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
+        Ok(ClaimManager { node, drivers, state: Mutex::new(state), checkpoint, turns: KeyedMutex::new() })
     }
 
     fn record(&self, key: &str) -> Option<Record> {
@@ -126,7 +115,7 @@ impl ClaimManager {
 
     async fn prepare_claim(&self, pod: &Pod, reference: ClaimRef<'_>) -> Result<(), PrepareError> {
         let key = key(pod, reference.name);
-        let _turn = self.turn(&key).await;
+        let _turn = self.turns.lock(key.clone()).await;
         let mut record = match self.record(&key) {
             Some(record) if record.pods.contains(runtime_uid(pod)) => record,
             known => join(known, pod, reference, &self.fetch(pod, reference.name).await?)?,
@@ -184,7 +173,7 @@ impl ClaimManager {
     /// Gives up the claims of a pod whose sandbox has stopped for good, and unprepares those that no other pod has.
     pub(crate) async fn unprepare(&self, uid: &str) -> Result<(), PrepareError> {
         for key in self.held_by(uid) {
-            let _turn = self.turn(&key).await;
+            let _turn = self.turns.lock(key.clone()).await;
             let Some(mut record) = self.record(&key) else { continue };
             if record.pods.len() == 1 {
                 record.prepared = None;

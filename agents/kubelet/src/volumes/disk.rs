@@ -3,12 +3,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-use tokio::sync::Mutex;
-
+use crate::keyed_mutex::KeyedMutex;
 use crate::mounts::is_mounted;
 
 /// The directory of a pod's mount points, relative to the pod's directory.
@@ -49,20 +48,21 @@ pub(super) fn is_block_device(path: &Path) -> bool {
 impl Local {
     /// Mounts the disk at `point`, unless it is mounted there. A blank disk is formatted first.
     pub(super) async fn mount(self, point: PathBuf, read_only: bool) -> Result<(), DiskError> {
-        // Two pods must not both find a disk blank.
-        static TURN: Mutex<()> = Mutex::const_new(());
+        // Two pods must not both find a disk blank. The key is the device number, because a disk has many paths.
+        static TURNS: KeyedMutex<u64> = KeyedMutex::new();
         if !self.fs_type.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return Err(DiskError::Type(self.fs_type));
         }
         // The work below outlives a pod that is deleted meanwhile, and then finds no mount point.
         fs::create_dir_all(&point)?;
-        let turn = TURN.lock().await;
+        let device = self.path.canonicalize()?;
+        let number = fs::metadata(&device)?.rdev();
+        let turn = TURNS.lock(number).await;
         let work = move || {
             let _turn = turn;
             if is_mounted(&point)? {
                 return Ok(());
             }
-            let device = self.path.canonicalize()?;
             if is_blank(&device)? {
                 if read_only {
                     return Err(DiskError::ReadOnly(self.path));
