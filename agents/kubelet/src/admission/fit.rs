@@ -105,8 +105,7 @@ impl AdmittedPods {
     /// Admits a critical pod for which only resources are lacking, in place of the pods that it returns.
     fn preempt(&self, pod: &Arc<Pod>, node: &Node) -> Result<Vec<Arc<Pod>>, Rejection> {
         let mut pods = self.pods.lock();
-        let others: Vec<&Pod> =
-            pods.values().map(Arc::as_ref).filter(|other| uid(other) != uid(pod)).collect();
+        let others = competitors(&pods, pod);
         if let Some(rejection) = predicate_rejection(pod, &others, node) {
             return Err(rejection);
         }
@@ -151,15 +150,17 @@ impl AdmittedPods {
     }
 }
 
+/// Returns the pods that count against `pod`: all others that were not force-deleted.
+fn competitors<'a>(pods: &'a HashMap<String, Arc<Pod>>, pod: &Pod) -> Vec<&'a Pod> {
+    let others = pods.values().map(Arc::as_ref).filter(|other| other.metadata.uid != pod.metadata.uid);
+    others.filter(|other| other.metadata.deletion_grace_period_seconds != Some(0)).collect()
+}
+
 /// Adds or replaces `pod` if it fits beside the other `pods`.
 fn allocate(pods: &mut HashMap<String, Arc<Pod>>, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
-    let own = uid(pod);
-    let mut others: Vec<&Pod> =
-        pods.iter().filter(|(uid, _)| **uid != own).map(|(_, pod)| pod.as_ref()).collect();
-    others.retain(|other| other.metadata.deletion_grace_period_seconds != Some(0));
-    let rejection = rejection(pod, &others, node);
+    let rejection = rejection(pod, &competitors(pods, pod), node);
     if rejection.is_none() {
-        pods.insert(own, pod.clone());
+        pods.insert(uid(pod), pod.clone());
     }
     rejection
 }
@@ -475,6 +476,19 @@ mod tests {
         check(&admitted, &pod("g", port.clone()), Some(("NodePorts", ports)));
         admitted.mark_gone("f");
         check(&admitted, &pod("g", port), None);
+    }
+
+    #[test]
+    fn preemption_does_not_count_force_deleted_pods() {
+        let admitted = AdmittedPods::default();
+        check(&admitted, &pod("gone", requesting("cpu", "2")), None);
+        admitted.mark_gone("gone");
+        check(&admitted, &pod("large", requesting("cpu", "1500m")), None);
+        check(&admitted, &pod("small", requesting("cpu", "500m")), None);
+        let mut critical = requesting("cpu", "500m");
+        critical["priority"] = json!(2_000_001_000);
+        let victims = admitted.preempt(&pod("critical", critical), &node()).ok();
+        assert_eq!(victims, Some(vec![pod("small", requesting("cpu", "500m"))]));
     }
 
     #[test]
