@@ -497,9 +497,10 @@ impl VolumeManager {
             downward(files, content, source.items.as_deref(), mode(source.default_mode))?;
             Ok(false)
         } else if let Some(source) = &volume.projected {
+            let dir = self.dir(content.pod, volume);
             for (index, projection) in source.sources.iter().flatten().enumerate() {
                 let id = format!("{}[{index}]", volume.name);
-                self.project(files, content, id, projection, mode(source.default_mode)).await?;
+                self.project(files, content, id, &dir, projection, mode(source.default_mode)).await?;
             }
             Ok(true)
         } else {
@@ -512,6 +513,7 @@ impl VolumeManager {
         files: &mut VolumeFiles,
         content: &VolumeContext<'_>,
         id: String,
+        dir: &Path,
         projection: &VolumeProjection,
         mode: u32,
     ) -> Result<(), SetUpError> {
@@ -545,7 +547,7 @@ impl VolumeManager {
             )?;
         }
         if let Some(source) = &projection.pod_certificate {
-            let issued = Box::pin(self.certificates.get(content.pod, id, source, content.now)).await?;
+            let issued = Box::pin(self.certificates.get(content.pod, id, dir, source, content.now)).await?;
             for (path, text) in [
                 (&source.credential_bundle_path, format!("{}{}", issued.key, issued.chain)),
                 (&source.key_path, issued.key),

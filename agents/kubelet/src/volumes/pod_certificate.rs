@@ -3,9 +3,11 @@
 //! `pkg/kubelet/podcertificate`.
 //!
 //! Each setup or refresh of the volume takes one step, so nothing waits for a signer. Keys exist only in memory
-//! and on the volume's tmpfs; a restarted kubelet leaves the files in place until it has new ones.
+//! and on the volume's tmpfs; a restarted kubelet reads them back from there, and renews them at once.
 
 use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
 
 use aws_lc_rs::signature::Ed25519KeyPair;
 use client::k8s_openapi::ByteString;
@@ -49,6 +51,25 @@ pub(super) struct Credential {
     refresh_at: Timestamp,
 }
 
+impl Credential {
+    /// Reads what an earlier kubelet has written to the volume at `dir`. The signer's time for its renewal is lost, so
+    /// that is due now. A part that the source does not project stays empty.
+    fn recover(dir: &Path, source: &PodCertificateProjection, now: Timestamp) -> Option<Credential> {
+        let read = |path: Option<&str>| match path {
+            Some(path) => fs::read_to_string(dir.join(path)).ok(),
+            None => Some(String::new()),
+        };
+        if source.credential_bundle_path.is_some() {
+            let bundle = read(source.credential_bundle_path.as_deref())?;
+            let (key, chain) = bundle.split_at(bundle.find("-----BEGIN CERTIFICATE-----")?);
+            return Some(Credential { key: key.to_owned(), chain: chain.to_owned(), refresh_at: now });
+        }
+        let key = read(source.key_path.as_deref())?;
+        let chain = read(source.certificate_chain_path.as_deref())?;
+        Some(Credential { key, chain, refresh_at: now })
+    }
+}
+
 /// A key that has no certificate yet.
 #[derive(Clone)]
 struct Application {
@@ -80,16 +101,19 @@ impl PodCertificates {
     }
 
     /// Returns the credential of the source that `id` identifies within the pod. During a renewal, that is the
-    /// previous one.
+    /// previous one, which after a restart comes from the volume at `dir`.
     pub(super) async fn get(
         &self,
         pod: &Pod,
         id: String,
+        dir: &Path,
         source: &PodCertificateProjection,
         now: Timestamp,
     ) -> Result<Credential, PodCertificateError> {
         let key = (PodIdentity::of(pod).uid, id);
-        let mut state = self.states.lock().get(&key).cloned().unwrap_or_default();
+        let known = self.states.lock().get(&key).cloned();
+        let mut state = known
+            .unwrap_or_else(|| State { issued: Credential::recover(dir, source, now), ..State::default() });
         if let Some(issued) = &state.issued
             && now < issued.refresh_at
         {
@@ -238,4 +262,49 @@ fn generate(key_type: &str) -> Result<Application, rcgen::Error> {
     params.distinguished_name = DistinguishedName::new();
     let proof = params.serialize_request(&key)?.der().to_vec();
     Ok(Application { key: key.serialize_pem(), proof, request: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const KEY: &str = "key\n";
+    const CHAIN: &str = "-----BEGIN CERTIFICATE-----\n";
+
+    fn without_signer() -> PodCertificates {
+        let service = tower::service_fn(|_: http::Request<kube::client::Body>| async {
+            http::Response::builder().status(403).body(http_body_util::Full::new(bytes::Bytes::new()))
+        });
+        PodCertificates::new(Client::new(service, "default"))
+    }
+
+    #[tokio::test]
+    async fn restarted_kubelet_keeps_the_credential_and_reports_a_late_renewal() -> std::io::Result<()> {
+        let pod: Pod = serde_json::from_value(json!({"metadata": {"namespace": "n", "uid": "u"}}))?;
+        let start = Timestamp::UNIX_EPOCH;
+        for mut source in [
+            json!({"credentialBundlePath": "both"}),
+            json!({"keyPath": "key", "certificateChainPath": "chain"}),
+        ] {
+            source["keyType"] = json!("ECDSAP256");
+            let source: PodCertificateProjection = serde_json::from_value(source)?;
+            let dir = tempfile::tempdir()?;
+            let first =
+                Box::pin(without_signer().get(&pod, "v".to_owned(), dir.path(), &source, start)).await;
+            assert!(first.is_err(), "a new pod waits for its signer");
+
+            fs::write(dir.path().join("key"), KEY)?;
+            fs::write(dir.path().join("chain"), CHAIN)?;
+            fs::write(dir.path().join("both"), [KEY, CHAIN].concat())?;
+            let restarted = without_signer();
+            for (now, is_overdue) in [(start, false), (start + RENEWAL_PATIENCE * 2, true)] {
+                let kept = Box::pin(restarted.get(&pod, "v".to_owned(), dir.path(), &source, now)).await;
+                assert!(kept.is_ok_and(|kept| kept.key == KEY && kept.chain == CHAIN));
+                assert_eq!(restarted.overdue("u").is_some(), is_overdue);
+            }
+        }
+        Ok(())
+    }
 }
