@@ -3,8 +3,10 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use std::{fs, io};
 
+use component_base::Backoff;
 use containerd_client::services::v1::containers_client::ContainersClient;
 use containerd_client::services::v1::tasks_client::TasksClient;
 use containerd_client::services::v1::{
@@ -12,11 +14,13 @@ use containerd_client::services::v1::{
     ResizePtyRequest, StartRequest, WaitRequest,
 };
 use jiff::Timestamp;
+use nix::errno::Errno;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use prost_types::Any;
 use serde_json::{Value, json};
 use tokio::net::unix::pipe;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::cri::{Cri, CriError, namespaced};
@@ -24,6 +28,9 @@ use crate::cri::{Cri, CriError, namespaced};
 const PROCESS_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Process";
 const SIGKILL: u32 = 9;
 const DEV_NULL: &str = "/dev/null";
+/// The time for the shim to open stdin. It needs more than a moment only on an overloaded host.
+const STDIN_WAIT: Duration = Duration::from_secs(60);
+const STDIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 
 /// A command line and the streams to connect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,6 +51,8 @@ pub(crate) enum ExecError {
     Spec(String),
     #[error("failed to create FIFOs: {0}")]
     Fifos(#[source] std::io::Error),
+    #[error("failed to connect stdin to the runtime: {0}")]
+    Stdin(#[source] std::io::Error),
     #[error("failed to exec in container: {}", .0.message)]
     Create(#[source] CriError),
     #[error("failed to exec in container: failed to start exec {id:?}: {}", .source.message)]
@@ -94,8 +103,19 @@ impl Process {
                 return Err(error);
             }
         }
+        let mut stdin = None;
+        if command.stdin {
+            match open_stdin(Path::new(&streams.paths.stdin)).await {
+                Ok(sender) => stdin = Some(sender),
+                Err(error) => {
+                    handle.kill().await;
+                    handle.delete().await;
+                    return Err(ExecError::Stdin(error));
+                }
+            }
+        }
         // Both ends are open now; an earlier read would have returned EOF.
-        Ok(Process { handle, stdin: streams.stdin, stdout: streams.stdout, stderr: streams.stderr })
+        Ok(Process { handle, stdin, stdout: streams.stdout, stderr: streams.stderr })
     }
 
     pub(crate) fn handle(&self) -> ProcessHandle {
@@ -208,10 +228,9 @@ struct Paths {
     stderr: String,
 }
 
-/// The kubelet's ends of the FIFOs, and their paths for the shim.
+/// The kubelet's ends of the output FIFOs, and all paths for the shim.
 struct Streams {
     paths: Paths,
-    stdin: Option<pipe::Sender>,
     stdout: Option<pipe::Receiver>,
     stderr: Option<pipe::Receiver>,
 }
@@ -219,11 +238,9 @@ struct Streams {
 impl Streams {
     fn make(dir: &Path, command: &Command) -> io::Result<Streams> {
         fs::create_dir_all(dir)?;
-        let mut streams = Streams { paths: Paths::default(), stdin: None, stdout: None, stderr: None };
+        let mut streams = Streams { paths: Paths::default(), stdout: None, stderr: None };
         if command.stdin {
             let path = fifo(dir, "stdin")?;
-            // Open read-write because there is no reader until the shim starts the command.
-            streams.stdin = Some(pipe::OpenOptions::new().read_write(true).open_sender(&path)?);
             streams.paths.stdin = text(&path);
         }
         // The shim needs a path even for unrequested outputs. A TTY merges stderr into stdout.
@@ -245,6 +262,21 @@ impl Streams {
     }
 }
 
+/// Opens the write end of a FIFO once that has a reader. The shim opens its end in the background, possibly after it has
+/// reported the start. Input that is written and closed before that is lost, and the shim then waits for ever.
+async fn open_stdin(path: &Path) -> io::Result<pipe::Sender> {
+    let deadline = Instant::now() + STDIN_WAIT;
+    let mut backoff = STDIN_BACKOFF;
+    while Instant::now() < deadline {
+        match pipe::OpenOptions::new().open_sender(path) {
+            Err(error) if error.raw_os_error() == Some(Errno::ENXIO as i32) => {}
+            opened => return opened,
+        }
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
 fn fifo(dir: &Path, name: &str) -> io::Result<PathBuf> {
     let path = dir.join(name);
     mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)?;
@@ -259,4 +291,31 @@ fn text(path: &Path) -> String {
 fn fresh_id() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     format!("xebec-{:x}-{:x}", Timestamp::now().as_nanosecond(), NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn short_input_reaches_a_shim_that_opens_stdin_late() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let path = fifo(dir.path(), "stdin")?;
+        assert!(open_stdin(&path).await.is_err(), "the wait is bounded");
+        let kubelet = async {
+            let mut stdin = open_stdin(&path).await?;
+            stdin.write_all(b"input").await
+        };
+        let shim = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            pipe::OpenOptions::new().open_receiver(&path)
+        };
+        let ((), mut receiver) = tokio::try_join!(kubelet, shim)?;
+        let mut input = String::new();
+        receiver.read_to_string(&mut input).await?;
+        assert_eq!(input, "input");
+        Ok(())
+    }
 }
