@@ -72,8 +72,6 @@ pub struct Kind {
     pub ttl: Option<Duration>,
     /// Whether the kind has a protobuf encoding.
     pub protobuf: bool,
-    /// What does not happen, although objects of this kind ask for it. `None` if the kind has its full effect.
-    pub not_enforced: Option<&'static str>,
     /// The `Warning` header for every request, if this version is deprecated.
     pub deprecation_warning: Option<String>,
     /// The CustomResourceDefinition that defines the kind, if any. Objects of such a kind record their version in

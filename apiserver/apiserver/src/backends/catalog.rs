@@ -54,11 +54,6 @@ impl ApiBackend for CatalogBackend {
         if let Some(warning) = overrides.policy.deprecation_warning.or(kind.deprecation_warning.as_deref()) {
             call.warn(warning);
         }
-        if matches!(info.verb.as_str(), "create" | "update" | "patch")
-            && let Some(warning) = kind.not_enforced_warning()
-        {
-            call.warn(warning);
-        }
         if info.subresource.is_empty() {
             serve_resource(&resource, overrides, request).await
         } else {

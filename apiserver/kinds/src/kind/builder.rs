@@ -49,7 +49,6 @@ impl Kind {
             garbage_collection: GarbageCollectionPolicy::DeleteDependents,
             ttl: None,
             protobuf: false,
-            not_enforced: None,
             go_type: None,
             unsupported_fields: UnsupportedFields::default(),
             plain_finalizers: false,
@@ -191,12 +190,6 @@ impl KindBuilder {
     /// Makes objects expire `ttl` after their last write.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.0.ttl = Some(ttl);
-        self
-    }
-
-    /// Marks the kind as accepted but not enforced, so that writes return a warning with `consequence`.
-    pub fn not_enforced(mut self, consequence: &'static str) -> Self {
-        self.0.not_enforced = Some(consequence);
         self
     }
 

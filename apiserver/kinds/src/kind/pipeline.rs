@@ -200,12 +200,6 @@ impl Kind {
         }
     }
 
-    /// Returns the `Warning` header for every create, update and patch, if the kind is not enforced.
-    pub fn not_enforced_warning(&self) -> Option<String> {
-        let consequence = self.not_enforced?;
-        Some(format!("{} is stored but not enforced by this cluster: {consequence}", self.gvk.kind))
-    }
-
     /// Returns the `Warning` header for a delete request that sets no propagation policy.
     pub fn default_propagation_warning(&self) -> Option<&str> {
         self.strategy.default_propagation_warning()

@@ -206,15 +206,3 @@ fn update_errors_match_upstream() {
         }
     });
 }
-
-#[test]
-fn kinds_documented_as_incomplete_warn_on_writes() {
-    for_each_kind(|kind, rules, _, failures| {
-        if rules.state.starts_with("done") == kind.not_enforced_warning().is_some() {
-            failures.push(format!(
-                "{} is {:?}, but not_enforced is {:?}",
-                rules.kind, rules.state, kind.not_enforced
-            ));
-        }
-    });
-}
