@@ -155,7 +155,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
     tasks.spawn(writer.run());
     let recorder = Recorder::new(client.clone(), NAME, "");
     let mut scheduler = Scheduler {
-        devices: DeviceBinder::new(caches.devices.clone(), client.clone()),
+        devices: DeviceBinder::new(caches.devices.clone(), client.clone(), held.since_resource_version),
         caches,
         state,
         queue: queue.clone(),

@@ -3,6 +3,9 @@
 //! An allocation takes two writes, the finalizer and then the status. Each is conditional on the claim's version and is
 //! awaited in the cache. A write that has failed may still take effect, so its devices stay taken until the claim has
 //! another version. Removing the finalizer brings that about.
+//!
+//! The status is only written over a version from the current term. So a new leader need not wait for older claims with
+//! the finalizer, which any tenant can create.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,19 +104,21 @@ impl From<kube::Error> for ReserveError {
 pub(crate) struct DeviceBinder {
     caches: DeviceCaches,
     client: Client,
+    /// The resourceVersion at which the term began.
+    term_start: u64,
     /// At most one for each claim.
     unsettled: Vec<Unsettled>,
     settling: JoinSet<()>,
 }
 
 impl DeviceBinder {
-    pub(crate) fn new(caches: DeviceCaches, client: Client) -> DeviceBinder {
+    pub(crate) fn new(caches: DeviceCaches, client: Client, term_start: u64) -> DeviceBinder {
         // The fence does not stop a scheduler that ran earlier in the same term.
         let mut halfway = caches.claims.list();
-        halfway.retain(|claim| claims::is_protected(claim) && claims::allocation(claim).is_none());
+        halfway.retain(|claim| is_halfway(claim, term_start));
         let unsettled =
             halfway.iter().map(|claim| Unsettled { claim: claim.clone(), allocation: None }).collect();
-        let mut binder = DeviceBinder { caches, client, unsettled, settling: JoinSet::new() };
+        let mut binder = DeviceBinder { caches, client, term_start, unsettled, settling: JoinSet::new() };
         binder.settle(halfway);
         binder
     }
@@ -195,6 +200,11 @@ impl DeviceBinder {
         if claim.metadata.uid.is_none() {
             claim = Arc::new(api(&self.client, &claim).create(&PostParams::default(), &claim).await?);
         }
+        if claims::is_protected(&claim) && !is_halfway(&claim, self.term_start) {
+            // Adding the finalizer anew gives the claim a version from this term.
+            let patch = claims::unprotect_patch(&claim);
+            claim = Arc::new(patch_metadata(&self.client, &claim, patch).await?);
+        }
         if !claims::is_protected(&claim) {
             let finalizers = [claim.finalizers(), &[FINALIZER.to_owned()]].concat();
             let patch =
@@ -237,6 +247,15 @@ impl DeviceBinder {
     }
 }
 
+/// Returns whether a scheduler of this term may send, or may have sent, an allocation for this version of a claim.
+fn is_halfway(claim: &ResourceClaim, term_start: u64) -> bool {
+    claims::is_protected(claim) && claims::allocation(claim).is_none() && version(claim) > term_start
+}
+
+fn version(object: &impl ResourceExt) -> u64 {
+    object.resource_version().and_then(|version| version.parse().ok()).unwrap_or(0)
+}
+
 fn api(client: &Client, claim: &ResourceClaim) -> Api<ResourceClaim> {
     Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default())
 }
@@ -251,7 +270,25 @@ async fn patch_metadata(
 
 /// Returns an object once the cache has it, or a later version.
 async fn observed<K: Kind>(cache: &Informer<K>, object: Arc<K>) -> Arc<K> {
-    let version = object.resource_version().and_then(|version| version.parse().ok());
-    cache.wait_for_version(version.unwrap_or(0)).await;
+    let written = version(&*object);
+    cache.wait_for_version(written).await;
     object
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_finalizer_from_this_term_holds_up_allocation() {
+        let holds_up = |version: &str, finalizer: &str, status: Value| {
+            let claim = json!({"metadata": {"resourceVersion": version, "finalizers": [finalizer]}, "spec": {}, "status": status});
+            let claim: ResourceClaim = serde_json::from_value(claim).expect("a valid claim");
+            is_halfway(&claim, 10)
+        };
+        assert!(holds_up("11", FINALIZER, json!({})));
+        assert!(!holds_up("10", FINALIZER, json!({})));
+        assert!(!holds_up("11", "example.com/other", json!({})));
+        assert!(!holds_up("11", FINALIZER, json!({"allocation": {}})));
+    }
 }
