@@ -7,6 +7,7 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use client::kube::ResourceExt;
 use client::{Change, Informer, ObjectKey};
+use tokio::time::Instant;
 
 use crate::pod_info::PodInfo;
 use crate::snapshot::{
@@ -56,7 +57,14 @@ pub(crate) struct SchedulerCache {
     /// Pending pods and bound pods, including those whose node has not been observed yet.
     pods: BTreeMap<ObjectKey, CachedPod>,
     /// Pending pods that have had a scheduling attempt.
-    tried: BTreeSet<ObjectKey>,
+    tried: BTreeMap<ObjectKey, Attempts>,
+}
+
+/// How often a pending pod has been tried, and since when.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Attempts {
+    pub(crate) count: u32,
+    pub(crate) since: Instant,
 }
 
 #[derive(Debug)]
@@ -82,7 +90,7 @@ impl SchedulerCache {
         if let Some(old) = &old {
             old.leave(&mut self.nodes);
         }
-        let was_tried = self.tried.remove(&key);
+        let attempts = self.tried.remove(&key);
         let Some(pod) = change.new.clone().filter(|pod| !is_finished(pod)) else { return };
         let whole = match &self.informer {
             Some(informer) if node_name(&pod).is_some() => informer.lazy(&pod),
@@ -93,8 +101,8 @@ impl SchedulerCache {
             // Assumptions about an earlier pod with the same name do not carry over.
             if let Some(old) = old.filter(|old| old.pod.metadata.uid == known.pod.metadata.uid) {
                 known.assumed = old.assumed;
-                if was_tried {
-                    self.tried.insert(key.clone());
+                if let Some(attempts) = attempts {
+                    self.tried.insert(key.clone(), attempts);
                 }
             }
         } else if node_name(&pod).is_none() {
@@ -159,13 +167,20 @@ impl SchedulerCache {
         if let Some(node) = reserved.and_then(|name| Arc::make_mut(&mut view.nodes).get_mut(name)) {
             Arc::make_mut(node).remove(&known.pod);
         }
-        self.tried.insert(key.clone());
+        let attempts =
+            self.tried.entry(key.clone()).or_insert_with(|| Attempts { count: 0, since: Instant::now() });
+        attempts.count = attempts.count.saturating_add(1);
         Some((known.pod.whole.load(), view))
+    }
+
+    /// Returns a pod's attempts, which are forgotten once it is assumed to be bound.
+    pub(crate) fn attempts(&self, key: &ObjectKey) -> Option<Attempts> {
+        self.tried.get(key).copied()
     }
 
     /// Returns the pending pods that have already had a scheduling attempt.
     pub(crate) fn tried(&self) -> impl Iterator<Item = &Arc<Pod>> {
-        self.tried.iter().filter_map(move |key| self.pods.get(key)).map(|known| &*known.pod.whole)
+        self.tried.keys().filter_map(move |key| self.pods.get(key)).map(|known| &*known.pod.whole)
     }
 
     /// Returns a snapshot. Drop it before the cache changes, or the change copies the map of all nodes.

@@ -7,6 +7,7 @@ use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::metrics::{Counter, Gauge, Histogram, Metric, exponential_buckets};
 
+use crate::cache::Attempts;
 use crate::snapshot::{NAME, is_waiting, node_name};
 
 /// The pods that [`count_pending`] counts.
@@ -25,6 +26,12 @@ static ATTEMPT_DURATION: Metric<Histogram, 2> = Metric::new(
     ["profile", "result"],
     || Histogram::new(exponential_buckets(0.001, 2.0, 15)),
 );
+static POD_DURATION: Metric<Histogram, 1> = Metric::new(
+    "scheduler_pod_scheduling_sli_duration_seconds",
+    "Time from a pod's first attempt until it is bound.",
+    ["attempts"],
+    || Histogram::new(exponential_buckets(0.01, 2.0, 20)),
+);
 pub(crate) static ALGORITHM_DURATION: Metric<Histogram, 0> =
     Metric::new("scheduler_scheduling_algorithm_duration_seconds", "Time to select a node.", [], || {
         Histogram::new(exponential_buckets(0.001, 2.0, 15))
@@ -42,6 +49,12 @@ pub(crate) static PREEMPTION_VICTIMS: Metric<Histogram, 0> =
 pub(crate) fn record_attempt(result: &str, duration: Duration) {
     ATTEMPTS.with([NAME, result]).inc();
     ATTEMPT_DURATION.with([NAME, result]).observe(duration.as_secs_f64());
+}
+
+/// Records that a pod has been bound. As upstream, high numbers of attempts share a series.
+pub(crate) fn record_scheduled(attempts: Attempts) {
+    let count = if attempts.count < 15 { attempts.count.to_string() } else { "15+".to_owned() };
+    POD_DURATION.with([count.as_str()]).observe(attempts.since.elapsed().as_secs_f64());
 }
 
 /// Counts the pending pods among `pods`. A pod in backoff counts as unschedulable.

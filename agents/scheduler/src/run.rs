@@ -248,7 +248,6 @@ impl Scheduler {
             }
             Ok(node) => {
                 drop(view);
-                self.assume(&pod, Some(Assumed::Bound(node.clone())));
                 self.spawn_binding(pod, node, started);
             }
             Err(why) => {
@@ -368,8 +367,10 @@ impl Scheduler {
         is_chosen
     }
 
-    /// Binds a pod that is assumed on `node`.
+    /// Assumes a pod on `node`, and binds it in the background.
     fn spawn_binding(&mut self, pod: Arc<Pod>, node: String, started: Instant) {
+        let attempts = self.state.lock().cluster.attempts(&ObjectKey::of(pod.as_ref()));
+        self.assume(&pod, Some(Assumed::Bound(node.clone())));
         let (client, state) = (self.client.clone(), self.state.clone());
         let (queue, events) = (self.queue.clone(), self.events.clone());
         self.bindings.spawn(async move {
@@ -379,6 +380,9 @@ impl Scheduler {
             match result {
                 Ok(()) => {
                     queue.forget(&queued);
+                    if let Some(attempts) = attempts {
+                        metrics::record_scheduled(attempts);
+                    }
                     let message = format!("Successfully assigned {} to {node}", queued.key);
                     events.normal(reference(&pod), "Scheduled", message);
                 }

@@ -66,6 +66,7 @@ fn components_use_upstream_names() -> Result<()> {
                 "etcd_request_duration_seconds_count{",
                 r#"leader_election_master_status{name="kube-scheduler"}"#,
                 r#"scheduler_schedule_attempts_total{profile="default-scheduler",result="scheduled"}"#,
+                "scheduler_pod_scheduling_sli_duration_seconds_count{attempts=",
                 r#"scheduler_pending_pods{queue="unschedulable"}"#,
                 r#"workqueue_adds_total{name="serviceaccount"}"#,
                 r#"workqueue_work_duration_seconds_count{name="serviceaccount"}"#,
