@@ -38,7 +38,14 @@ scrape_configs:
 - {job_name: cadvisor, metrics_path: /metrics/cadvisor, honor_timestamps: false, <<: *kubelet}
 - {job_name: probes, metrics_path: /metrics/probes, <<: *kubelet}
 - {job_name: kubelet-slis, metrics_path: /metrics/slis, <<: *kubelet}
+# kube-prometheus has a dashboard for this job, but no target. The monitoring guide tells how to add this one.
+- job_name: kube-proxy
+  scheme: https
+  authorization: *token
+  tls_config: {insecure_skip_verify: true}
+  kubernetes_sd_configs: [{role: node}]
+  metric_relabel_configs: [{action: keep, source_labels: [__name__], regex: (kubeproxy|rest_client|process)_.+}]
 - job_name: kube-state-metrics
   honor_labels: true
   kubernetes_sd_configs: *system
-  relabel_configs: [{action: keep, source_labels: *name-and-port, regex: kube-state-metrics;http-metrics}]
+  relabel_configs: [{action: keep, source_labels: *name-and-port, regex: kube-state-metrics;(http-metrics|telemetry)}]

@@ -60,3 +60,54 @@ spec:
         readinessProbe: {httpGet: {port: 80}, periodSeconds: 2}
         volumeMounts: [{name: data, mountPath: /data}]
       volumes: [{name: data, persistentVolumeClaim: {claimName: web}}]
+---
+# From here on, a healthy object of each further kind whose status the alerts read.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: database}
+spec:
+  selector: {matchLabels: {app: database}}
+  template:
+    metadata: {labels: {app: database}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: idle, image: "$IMAGE", command: [sleep, "86400"]}]
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: agent}
+spec:
+  selector: {matchLabels: {app: agent}}
+  template:
+    metadata: {labels: {app: agent}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: idle, image: "$IMAGE", command: [sleep, "86400"]}]
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {name: once}
+spec:
+  template:
+    spec:
+      restartPolicy: Never
+      containers: [{name: once, image: "$IMAGE", command: ["true"]}]
+---
+apiVersion: autoscaling/v1
+kind: HorizontalPodAutoscaler
+metadata: {name: web}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: web}
+  maxReplicas: 2
+  # Above the container's limit, so that it never scales.
+  targetCPUUtilizationPercentage: 20000
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: web}
+spec: {minAvailable: 1, selector: {matchLabels: {app: web}}}
+---
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: claims}
+spec: {hard: {persistentvolumeclaims: 10}}

@@ -162,7 +162,8 @@ fn check_panels(prometheus: &Prometheus, kubectl: &Kubectl, dir: &Path) -> Resul
         for (name, value) in variables {
             query = query.replace(&format!("${name}"), value).replace(&format!("${{{name}}}"), value);
         }
-        prometheus.query(&query).is_ok_and(|series| !series.is_empty())
+        // A scalar, such as the line for a quota, has a value even if nothing was scraped.
+        prometheus.query(&query).is_ok_and(|series| series.iter().any(Value::is_object))
     };
     let panels = panels(dir)?;
     settle("nine panels in ten have data", || {
