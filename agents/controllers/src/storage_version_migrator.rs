@@ -123,7 +123,9 @@ impl Controller for StorageVersionMigrator {
                 self.monitors.refresh();
                 return Plan { actions: Vec::new(), requeue_after: Some(RETRY_INTERVAL) };
             }
-            let message = format!("there is no resource {name:?} to migrate; see `kubectl api-resources`");
+            let message = format!(
+                "cannot migrate {name:?}: name a resource from `kubectl api-resources --verbs=list,watch,patch`, other than events"
+            );
             return Pass::default().report(&migration, "Failed", message, now).into();
         };
         let definition = self.definitions.get(&ObjectKey::new("", name));

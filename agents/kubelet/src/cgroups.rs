@@ -153,7 +153,12 @@ pub(crate) fn write(cgroup: &str, limits: &CgroupLimits) -> io::Result<()> {
             wanted.insert(file, text);
         }
     }
-    wanted.into_iter().try_for_each(|(file, text)| fs::write(file, text))
+    for (file, text) in wanted {
+        fs::write(&file, &text).map_err(|error| {
+            io::Error::new(error.kind(), format!("failed to write {text:?} to {}: {error}", file.display()))
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns the directories of a cgroup: one in v2, one per hierarchy in v1.

@@ -44,6 +44,16 @@ const NOT_ENFORCED: &[(&str, &[&str])] = &[
     ("workers cannot mount it; clone the repository in an init container", &["Volume.gitRepo"]),
 ];
 
+/// The values that are not enforced of fields that otherwise are: the field, how the value starts, and the consequence.
+const VALUES_NOT_ENFORCED: &[(&str, &str, &str)] = &[
+    ("EmptyDirVolumeSource.medium", "HugePages", "workers have no huge pages"),
+    (
+        "PersistentVolumeSpec.persistentVolumeReclaimPolicy",
+        "Recycle",
+        "volumes are not recycled; use Retain or Delete",
+    ),
+];
+
 /// The in-tree volume plugins that workers lack, as fields of both `Volume` and `PersistentVolumeSpec`.
 const MISSING_VOLUME_PLUGINS: &[&str] = &[
     "awsElasticBlockStore",
@@ -72,7 +82,11 @@ const EACH_VALUE: &str = "*";
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Treatment {
     Drop,
-    Warn(&'static str),
+    /// Warns of any value that starts with `prefix`, which is empty for a whole field.
+    Warn {
+        prefix: &'static str,
+        consequence: &'static str,
+    },
 }
 
 /// The unsupported fields of each type.
@@ -92,9 +106,12 @@ static BY_TYPE: LazyLock<HashMap<&str, Vec<(&str, Treatment)>>> = LazyLock::new(
         add(name, Treatment::Drop);
     }
     for (consequence, names) in NOT_ENFORCED {
-        names.iter().for_each(|name| add(name, Treatment::Warn(consequence)));
+        names.iter().for_each(|name| add(name, Treatment::Warn { prefix: "", consequence }));
     }
-    let treatment = Treatment::Warn("workers cannot mount it; use a CSI driver");
+    for (name, prefix, consequence) in VALUES_NOT_ENFORCED {
+        add(name, Treatment::Warn { prefix, consequence });
+    }
+    let treatment = Treatment::Warn { prefix: "", consequence: "workers cannot mount it; use a CSI driver" };
     for type_name in ["Volume", "PersistentVolumeSpec"] {
         table
             .entry(type_name)
@@ -104,10 +121,15 @@ static BY_TYPE: LazyLock<HashMap<&str, Vec<(&str, Treatment)>>> = LazyLock::new(
     table
 });
 
-/// Returns the type and the name of each field that is dropped or causes a warning, such as
+/// Returns the type and the name of each field that is dropped or always causes a warning, such as
 /// `("PodSpec", "schedulingGroup")`.
 pub fn unsupported_fields() -> impl Iterator<Item = (&'static str, &'static str)> {
-    BY_TYPE.iter().flat_map(|(type_name, fields)| fields.iter().map(|(field, _)| (*type_name, *field)))
+    BY_TYPE.iter().flat_map(|(type_name, fields)| {
+        let whole = fields
+            .iter()
+            .filter(|(_, it)| matches!(it, Treatment::Drop | Treatment::Warn { prefix: "", .. }));
+        whole.map(|(field, _)| (*type_name, *field))
+    })
 }
 
 /// The paths of the unsupported fields of one kind. Lists along a path are traversed item by item.
@@ -162,10 +184,10 @@ impl UnsupportedFields {
     pub(crate) fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
         let mut warnings = Vec::new();
         for (path, treatment) in &self.0 {
-            if let Treatment::Warn(consequence) = treatment
+            if let Treatment::Warn { prefix, consequence } = treatment
                 && is_present(new, path)
-                && old.is_none_or(|old| first_use(FieldRef::root(old), path).is_none())
-                && let Some(field) = first_use(FieldRef::root(new), path)
+                && old.is_none_or(|old| first_use(FieldRef::root(old), path, prefix).is_none())
+                && let Some(field) = first_use(FieldRef::root(new), path, prefix)
             {
                 warnings
                     .push(format!("{}: stored but not enforced by this cluster: {consequence}", field.path));
@@ -190,16 +212,18 @@ fn is_present(value: &Value, path: &[Box<str>]) -> bool {
     }
 }
 
-/// Returns the first field at `path` that asks for something, which a zero value does not.
-fn first_use<'a>(field: FieldRef<'a>, path: &[Box<str>]) -> Option<FieldRef<'a>> {
+/// Returns the first field at `path` that starts with `prefix` and asks for something, which a zero value does not.
+fn first_use<'a>(field: FieldRef<'a>, path: &[Box<str>], prefix: &str) -> Option<FieldRef<'a>> {
     match path {
-        [] if field.is_zero() => None,
+        [] if field.is_zero() || !field.text().starts_with(prefix) => None,
         [] => Some(field),
-        _ if field.value.is_array() => field.items().into_iter().find_map(|item| first_use(item, path)),
-        [name, rest @ ..] if &**name == EACH_VALUE => {
-            field.entries().into_iter().find_map(|(_, child)| first_use(child, rest))
+        _ if field.value.is_array() => {
+            field.items().into_iter().find_map(|item| first_use(item, path, prefix))
         }
-        [name, rest @ ..] => first_use(field.get(name), rest),
+        [name, rest @ ..] if &**name == EACH_VALUE => {
+            field.entries().into_iter().find_map(|(_, child)| first_use(child, rest, prefix))
+        }
+        [name, rest @ ..] => first_use(field.get(name), rest, prefix),
     }
 }
 

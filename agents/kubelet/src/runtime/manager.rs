@@ -204,8 +204,10 @@ impl RuntimeManager {
 
     /// Refreshes the contents of a pod's mounted volumes.
     pub(crate) async fn refresh_volumes(&self, pod: &Pod, ips: &[String], now: Timestamp) {
-        self.volumes.refresh(&self.content(pod, ips, false, now)).await;
         let identity = PodIdentity::of(pod);
+        if let Err(error) = self.volumes.refresh(&self.content(pod, ips, false, now)).await {
+            self.node.events.warning(identity.reference(None), "FailedMount", error.to_string());
+        }
         if let Some(message) = self.volumes.overdue_certificate(&identity.uid) {
             self.node.events.warning(identity.reference(None), "CertificateOverdueForRefresh", message);
         }

@@ -193,20 +193,20 @@ impl VolumeManager {
         }
     }
 
-    /// Updates the contents of existing volumes. A volume whose source was deleted keeps its old contents.
-    pub(crate) async fn refresh(&self, content: &VolumeContext<'_>) {
+    /// Updates the contents of existing volumes, and returns the first failure. A volume with a source that cannot be
+    /// read keeps all its old contents.
+    pub(crate) async fn refresh(&self, content: &VolumeContext<'_>) -> Result<(), VolumeError> {
         let mut files = VolumeFiles::new();
+        let mut outcome = Ok(());
         for volume in volumes(content.pod).filter(|volume| has_content(volume)) {
             if self.dir(content.pod, volume).exists()
                 && let Err(error) = self.set_up_one(content, volume, &mut files).await
+                && outcome.is_ok()
             {
-                tracing::debug!(
-                    volume = volume.name,
-                    %error,
-                    "failed to refresh volume; keeping old contents"
-                );
+                outcome = Err(VolumeError::SetUp { volume: volume.name.clone(), source: Box::new(error) });
             }
         }
+        outcome
     }
 
     /// Returns a message if a certificate in a volume of the pod should have been renewed by now.

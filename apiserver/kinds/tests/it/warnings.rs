@@ -130,6 +130,13 @@ fn selinux_labels_are_reported_as_not_enforced() {
 }
 
 #[test]
+fn only_the_unsupported_value_of_a_field_is_reported() {
+    let volumes = json!([{"name": "a", "emptyDir": {"medium": "Memory"}}, {"name": "b", "emptyDir": {"medium": "HugePages-2Mi"}}]);
+    let warning = "spec.volumes[1].emptyDir.medium: stored but not enforced by this cluster: workers have no huge pages";
+    check_pod("volumes", volumes, &[warning]);
+}
+
+#[test]
 fn overlapping_paths_in_a_volume_produce_a_warning() {
     let items = json!([{"key": "a", "path": "x"}, {"key": "b", "path": "x"}]);
     check_pod(
