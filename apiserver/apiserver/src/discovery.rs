@@ -7,10 +7,13 @@ use std::sync::Arc;
 
 use apimachinery::{GroupVersion, GroupVersionKind};
 use axum::body::Body;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::header::{CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, VARY};
 use http::{HeaderMap, Response, StatusCode};
 use kinds::Catalog;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::aggregator::Remote;
 use crate::backends::{ApiGroup, ApiResource, Backends, metrics_api};
@@ -232,9 +235,8 @@ fn add_aliases(entry: &mut Value, resource: &ApiResource) {
 
 /// Returns an opaque hash that changes when the storage version does.
 fn storage_version_hash(storage: &GroupVersionKind) -> String {
-    let mut hasher = DefaultHasher::new();
-    storage.hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
+    let digest = Sha256::digest(format!("{}/{}/{}", storage.group, storage.version, storage.kind));
+    STANDARD.encode(&digest[..8])
 }
 
 /// Builds a cacheable response with an ETag, or a 304 if it matches `If-None-Match`.

@@ -28,7 +28,7 @@ const QUORUM_MAX_AGE: Duration = Duration::from_millis(800);
 
 /// The reason for which a check fails.
 #[derive(Clone, Debug, thiserror::Error)]
-enum CheckError {
+pub(crate) enum CheckError {
     #[error(transparent)]
     Store(ReadError),
     #[error("no quorum: linearizable read timed out")]
@@ -61,7 +61,7 @@ impl Readiness {
     }
 
     /// Checks that a linearizable read succeeds. The result is cached for [`QUORUM_MAX_AGE`].
-    async fn quorum(&self) -> Result<(), CheckError> {
+    pub(crate) async fn quorum(&self) -> Result<(), CheckError> {
         let mut cached = self.quorum.lock().await;
         if let Some((at, result)) = cached.as_ref()
             && at.elapsed() < QUORUM_MAX_AGE

@@ -3,6 +3,7 @@
 //! plain object. The upstream counterparts are the REST storage providers under `pkg/registry`.
 
 mod certificate_signing_request;
+mod component_status;
 mod devices;
 mod pod_binding;
 mod pod_eviction;
@@ -31,6 +32,8 @@ pub(crate) struct Overrides {
     pub(crate) policy: ResourcePolicy,
     /// Replacement for the generic `create` handler.
     pub(crate) create: Option<Handler>,
+    /// Replacement for the generic `get` and `list` handlers.
+    pub(crate) read: Option<Handler>,
     /// Handlers by subresource name. Each serves all verbs of its subresource.
     pub(crate) subresources: HashMap<&'static str, Handler>,
 }
@@ -76,6 +79,7 @@ const AUTHZ: &str = "authorization.k8s.io";
 pub(crate) fn builtin() -> ResourceTable {
     let mut table = ResourceTable::default();
 
+    table.entry(CORE, "componentstatuses").read = Some(handler!(component_status::read));
     table.on_create(CORE, "bindings", handler!(pod_binding::create));
     table.on_subresource(CORE, "pods", "binding", handler!(pod_binding::create));
     table.on_subresource(CORE, "pods", "eviction", handler!(pod_eviction::create));

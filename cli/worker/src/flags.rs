@@ -63,7 +63,12 @@ pub struct WorkerArgs {
     pub(crate) container_runtime_endpoint: Option<PathBuf>,
     /// Directory of *.toml files that are merged into the configuration of the private containerd, in lexical order
     /// [default: /etc/xebec/containerd.conf.d].
-    #[arg(long, value_name = "DIR", conflicts_with = "container_runtime_endpoint")]
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "XEBEC_CONTAINERD_CONFIG_DIR",
+        conflicts_with = "container_runtime_endpoint"
+    )]
     pub(crate) containerd_config_dir: Option<PathBuf>,
     /// Driver for the cgroups of pods: cgroupfs or systemd [default: cgroupfs, or that of an existing runtime].
     #[arg(long, value_name = "DRIVER", value_parser = cgroup_driver, conflicts_with = "container_runtime_endpoint")]

@@ -64,7 +64,7 @@ def without_descriptions(schema):
 
 def documents(reference):
     def resources(body):
-        return {entry["name"]: {**entry, "storageVersionHash": "storageVersionHash" in entry} for entry in body["resources"]}
+        return {entry["name"]: entry for entry in body["resources"]}
 
     def openapi(body):
         actions = {path: {method: item[method].get("x-kubernetes-action") for method in item.keys() - {"parameters"}}

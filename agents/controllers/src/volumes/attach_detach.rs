@@ -249,7 +249,10 @@ pub fn plan(view: &View<'_>) -> Plan {
                     pods.iter().map(|pod| Action::warning(*pod, "FailedAttachVolume", message.clone())),
                 );
             }
-            (None, _) if attachment.metadata.deletion_timestamp.is_none() => {
+            (None, _) if attachment.metadata.deletion_timestamp.is_some() => {}
+            // The node's use of the volume does not depend on this attachment.
+            (None, _) if !is_attach_required(view) => actions.push(Action::delete(attachment.as_ref(), "")),
+            (None, _) => {
                 let node = view.nodes.iter().find(|found| found.metadata.name.as_deref() == Some(node));
                 match node.and_then(|node| detach_delay(csi, node, view.now)) {
                     Some(delay) => delays.push(delay),
@@ -341,10 +344,14 @@ fn detach_delay(csi: &CSIPersistentVolumeSource, node: &Node, now: Timestamp) ->
     UNMOUNT_WAIT_MAX.checked_sub(waited.unwrap_or_default()).filter(|left| !left.is_zero())
 }
 
+fn is_attach_required(view: &View<'_>) -> bool {
+    view.driver.is_none_or(|driver| driver.spec.attach_required != Some(false))
+}
+
 /// Returns the pods that need the volume attached, by node.
 fn users<'a>(view: &'a View<'_>) -> BTreeMap<&'a str, Vec<&'a Pod>> {
     let mut users: BTreeMap<&str, Vec<&Pod>> = BTreeMap::new();
-    if view.driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
+    if !is_attach_required(view) {
         return users;
     }
     let Some(claim) = view.claim.filter(|claim| claim_phase(claim) == "Bound") else { return users };

@@ -600,10 +600,15 @@ impl Worker {
                 }
                 return StepResult::Progress;
             }
+            let shared = self.shared.clone();
+            let cancelled = async {
+                deletion_requested(&mut watch).await;
+                shared.runtime.wait_for_start(&desired.pod).await;
+            };
             let result = tokio::select! {
                 // Check for deletion before starting another step.
                 biased;
-                () = deletion_requested(&mut watch), if !terminating => return StepResult::Progress,
+                () = cancelled, if !terminating => return StepResult::Progress,
                 result = self.step(desired, observed, first) => result,
             };
             match result {

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::context::NodeContext;
 use crate::devices::manager::DeviceManager;
 use crate::images::pull::ImagePuller;
+use crate::keyed_mutex::KeyedMutex;
 use crate::mounts::make_shared;
 use crate::pod::budget::Budget;
 use crate::pod::env::{self, EnvSources};
@@ -61,6 +62,8 @@ pub(crate) struct RuntimeManager {
     pub(crate) claims: ClaimManager,
     puller: ImagePuller,
     pub(crate) limiter: StartLimiter,
+    /// Locked by pod UID while the runtime creates and starts a container.
+    starts: KeyedMutex<String>,
 }
 
 impl RuntimeManager {
@@ -80,6 +83,7 @@ impl RuntimeManager {
             devices,
             claims,
             puller: ImagePuller::new(node.clone()),
+            starts: KeyedMutex::new(),
             // Starting containers is mostly CPU-bound.
             limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
             node,
@@ -272,6 +276,8 @@ impl RuntimeManager {
             ids.apply_to_container(&mut container_config);
         }
         let slot = self.limiter.acquire().await;
+        let identity = PodIdentity::of(pod);
+        let starting = self.starts.lock(identity.uid.clone()).await;
         let created = self.node.cri.create_container(sandbox, container_config, sandbox_config).await;
         let id = created.map_err(|error| {
             error_event(&error.to_string());
@@ -283,8 +289,7 @@ impl RuntimeManager {
             return Err(StartFailure::RunFailed(waiting("RunContainerError", error.message)));
         }
         // The container has its own mounts now, so the subPath bind mounts can be released.
-        drop((slot, sub_paths));
-        let identity = PodIdentity::of(pod);
+        drop((slot, sub_paths, starting));
         let log = identity.log_dir(&self.node.config).join(identity::log_path(name, attempt));
         log_links::create(&self.node.config, &identity, name, &id, &log);
         self.node.events.normal(object_ref.clone(), "Started", "Container started");
@@ -305,6 +310,12 @@ impl RuntimeManager {
             }
         }
         Ok(())
+    }
+
+    /// Waits until no container of the pod is being started. A start that is cancelled would be reported as the
+    /// container's failure.
+    pub(crate) async fn wait_for_start(&self, pod: &Pod) {
+        self.starts.lock(PodIdentity::of(pod).uid).await;
     }
 
     /// Pulls and mounts the image volumes that a container uses.

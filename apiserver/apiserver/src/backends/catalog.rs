@@ -104,6 +104,9 @@ async fn serve_resource(
     if !is_served || is_misdirected || (all_namespaces && !matches!(verb, "list" | "watch")) {
         return Err(ApiError::method_not_allowed());
     }
+    if let ("get" | "list", Some(handler)) = (verb, overrides.read) {
+        return handler(resource, request).await;
+    }
     match (verb, overrides.create) {
         ("create", Some(handler)) => handler(resource, request).await,
         ("create", None) if !kind.create_only() => create::create(resource, request.into_body()).await,

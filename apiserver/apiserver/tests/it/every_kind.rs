@@ -354,6 +354,10 @@ async fn read_only_kinds_can_be_listed_but_not_created() {
         assert_eq!(kind.gvk.kind, "ComponentStatus");
         let list = api.get(&collection(kind)).await.expect(200);
         assert_eq!(list["kind"], "ComponentStatusList");
+        let store = api.get(&format!("{}/etcd-0", collection(kind))).await.expect(200);
+        assert_eq!(store["conditions"][0]["status"], "True");
+        assert_eq!(list["items"][1]["conditions"], store["conditions"]);
+        api.get(&format!("{}/other", collection(kind))).await.expect(404);
         api.post(&collection(kind), &json!({"metadata": {"name": "a"}})).await.expect(405);
     }
 }

@@ -1,6 +1,6 @@
 # The format is documented in ../rules.rs.
 - kind: v1 ComponentStatus
-  state: "partial: always an empty list"
+  state: "partial: reflects only the quorum and the leader lease"
 - kind: v1 ConfigMap
   defaults: []
   invalid:
