@@ -206,7 +206,8 @@ pub fn plan(view: &View<'_>) -> Plan {
         return actions.into();
     }
     // Update claim ownership before deleting pods, so that the claims are collected with them.
-    let mut burst = sync.sync_claim_owners();
+    let (mut burst, conflict) = sync.sync_claim_owners();
+    actions.extend(conflict);
     if burst.is_empty() {
         burst = sync.pod_actions();
     }
@@ -227,27 +228,35 @@ pub fn plan(view: &View<'_>) -> Plan {
     Plan { actions, requeue_after }
 }
 
-/// Returns a patch that sets the claim's owner references to the set and the pod, or `None` if they are up to
-/// date.
-fn set_claim_owners(
+fn is_set_or_pod(uid: &str, set: &StatefulSet, pod: &Pod) -> bool {
+    [&set.metadata.uid, &pod.metadata.uid].into_iter().flatten().any(|own| own == uid)
+}
+
+fn has_other_controller(claim: &PersistentVolumeClaim, set: &StatefulSet, pod: &Pod) -> bool {
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    owners.any(|owner| owner.controller == Some(true) && !is_set_or_pod(&owner.uid, set, pod))
+}
+
+/// Returns a patch that makes `wanted` the claim's only owner reference to the set or the pod, or `None` if it is
+/// already.
+fn set_claim_owner(
     claim: &PersistentVolumeClaim,
     set: &StatefulSet,
     pod: &Pod,
-    with_set: Option<Value>,
-    with_pod: Option<Value>,
+    wanted: Option<Value>,
 ) -> Option<Action> {
-    let wanted: Vec<Value> = [with_set, with_pod].into_iter().flatten().collect();
-    let uid = |owner: &Value| owner["uid"].as_str().unwrap_or_default().to_owned();
-    let (set, pod) = (set.metadata.uid.as_deref(), pod.metadata.uid.as_deref());
-    let is_set_or_pod = |owner: &str| Some(owner) == set || Some(owner) == pod;
-    let owners = claim.metadata.owner_references.as_deref().unwrap_or_default();
-    let present: BTreeSet<String> =
-        owners.iter().map(|owner| owner.uid.clone()).filter(|uid| is_set_or_pod(uid)).collect();
-    if present == wanted.iter().map(uid).collect() || claim.metadata.deletion_timestamp.is_some() {
+    let owners = claim.metadata.owner_references.iter().flatten();
+    let present: Vec<_> = owners.filter(|owner| is_set_or_pod(&owner.uid, set, pod)).collect();
+    let is_current = match (&present[..], &wanted) {
+        ([], None) => true,
+        ([owner], Some(wanted)) => wanted["uid"] == owner.uid && owner.controller == Some(true),
+        _ => false,
+    };
+    if is_current || claim.metadata.deletion_timestamp.is_some() {
         return None;
     }
     Some(controller_ref::with_owners(claim, |owners| {
-        owners.retain(|owner| !is_set_or_pod(&uid(owner)));
+        owners.retain(|owner| !is_set_or_pod(client::json::text(&owner["uid"]), set, pod));
         owners.extend(wanted);
     }))
 }
@@ -447,28 +456,37 @@ impl StatefulSetSync<'_> {
         })
     }
 
-    /// Sets each claim's owner according to the retention policy: the set, a condemned pod, or none.
-    fn sync_claim_owners(&self) -> Burst {
+    /// Sets each claim's owner according to the retention policy: the set, a condemned pod, or none. Also returns a
+    /// warning if a claim is exempt because it has another controller.
+    fn sync_claim_owners(&self) -> (Burst, Option<Action>) {
         let set = self.view.set;
         let (when_deleted, when_scaled) = self.retention();
         let ordinals = self.start()..self.start().saturating_add(self.replicas());
         let mut actions = Burst::default();
+        let mut conflict = None;
         for pod in &self.pods {
             let Some(ordinal) = ordinal_of(set, pod) else { continue };
-            let is_surplus = when_scaled && !ordinals.contains(&ordinal);
-            let with_set = (when_deleted && !is_surplus).then(|| controller_reference(set));
-            let with_pod = is_surplus.then(|| controller_reference(pod.as_ref()));
             for template in self.claim_templates() {
-                let Some(claim) = self.view.claims.get(&self.claim_name(template, ordinal)) else {
-                    continue;
+                let name = self.claim_name(template, ordinal);
+                let Some(claim) = self.view.claims.get(&name) else { continue };
+                let owner = if (when_deleted || when_scaled) && has_other_controller(claim, set, pod) {
+                    let message = format!(
+                        "the retention policy does not apply to claim {name}, which has another controller"
+                    );
+                    conflict = Some(Action::warning(set, "ConflictingController", message));
+                    None
+                } else if when_scaled && !ordinals.contains(&ordinal) {
+                    Some(controller_reference(pod.as_ref()))
+                } else {
+                    when_deleted.then(|| controller_reference(set))
                 };
-                actions.extend(set_claim_owners(claim, set, pod, with_set.clone(), with_pod.clone()));
+                actions.extend(set_claim_owner(claim, set, pod, owner));
                 if actions.is_full() {
-                    return actions;
+                    return (actions, conflict);
                 }
             }
         }
-        actions
+        (actions, conflict)
     }
 
     fn create(&self, ordinal: i32) -> Action {

@@ -216,6 +216,14 @@ impl Kind {
         self.schema.schema()
     }
 
+    /// Returns the OpenAPI v3 schema of a custom kind. Unlike [`Self::schema`], it has the types of scalars.
+    pub fn custom_schema(&self) -> Option<Value> {
+        match &self.openapi {
+            OpenApiSource::Custom { schema, .. } => Some(schema.to_value()),
+            OpenApiSource::Builtin(_) => None,
+        }
+    }
+
     /// Returns whether field selectors may use `label`.
     pub fn is_selectable(&self, label: &str) -> bool {
         matches!(label, "metadata.name" | "metadata.namespace")

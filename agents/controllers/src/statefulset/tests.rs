@@ -160,6 +160,26 @@ fn claim_owners_follow_the_retention_policy() {
     check("Delete", "Delete", &["db"], &["uid of db-1"]);
 }
 
+#[test]
+fn claim_with_another_controller_does_not_block_scaling() {
+    let mut cluster = cluster(2, "OrderedReady", Value::Null);
+    cluster.set["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": {}}]);
+    cluster.set["spec"]["persistentVolumeClaimRetentionPolicy"] = json!({"whenScaled": "Delete"});
+    cluster.converge();
+    let mut claim = json!(cluster.claims["data-db-1"]);
+    claim["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "other", "uid": "other", "controller": true}]);
+    cluster
+        .claims
+        .insert("data-db-1".to_owned(), Arc::new(serde_json::from_value(claim).expect("valid claim")));
+    cluster.set["spec"]["replicas"] = json!(1);
+    let actions = cluster.plan().actions;
+    assert!(
+        matches!(actions.last(), Some(Action::Delete { target, .. }) if target.name == "db-1"),
+        "{actions:?}"
+    );
+    assert!(format!("{actions:?}").contains("ConflictingController"));
+}
+
 fn check_update(strategy: Value, expected: &[&str], complete: bool) {
     let mut cluster = cluster(2, "OrderedReady", strategy);
     cluster.converge();

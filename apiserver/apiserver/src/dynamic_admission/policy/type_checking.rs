@@ -60,7 +60,15 @@ async fn report(registry: &Registry, policy: &Value) -> Result<(), ApiError> {
 
 fn warnings(catalog: &Catalog, policy: &Value) -> Vec<Value> {
     let declare = |kind: &Arc<Kind>| {
-        Decl::from_schema(&openapi(kind.schema(), &mut Vec::new()), true).unwrap_or_else(Decl::dynamic)
+        let mut schema = openapi(kind.schema(), &mut Vec::new());
+        // A definition declares at most a part of the metadata.
+        if let Some(custom) = kind.custom_schema() {
+            let declared = custom["properties"].as_object().into_iter().flatten();
+            for (name, property) in declared.filter(|(name, _)| *name != "metadata") {
+                schema["properties"][name] = property.clone();
+            }
+        }
+        Decl::from_schema(&schema, true).unwrap_or_else(Decl::dynamic)
     };
     let params = params::kind(catalog, &policy["spec"]).ok().flatten().map_or_else(Decl::dynamic, declare);
     // A wildcard names no kind.
