@@ -20,7 +20,9 @@ FOCUS ?=
 # The Ginkgo label filter of `make e2e`. The disruptive tests need SSH.
 E2E_LABELS ?= !Conformance && Feature: isEmpty && !Disruptive && !Flaky
 # The tests that it skips: those of particular clouds, and those that need the kernel's NFS client if that is missing.
-E2E_SKIP ?= \[Provider:|gce-localssd$(shell grep -qw nfs /proc/filesystems || echo '|Driver: nfs|PersistentVolumes NFS')
+E2E_NFS := Driver: nfs|PersistentVolumes NFS
+E2E_CLOUDS := \[Provider:|gce-localssd
+E2E_SKIP ?= $(E2E_CLOUDS)$(shell grep -qw nfs /proc/filesystems || echo '|$(E2E_NFS)')
 # Targets of `make fuzz`, and the time for each; empty means all.
 TARGETS ?=
 FUZZ_SECONDS ?= 300
@@ -39,7 +41,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package generate lint check test scenarios nightly acceptance conformance e2e cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package generate lint check test scenarios nightly acceptance conformance e2e e2e-guest cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -112,6 +114,11 @@ e2e: build
 	XEBEC=$(XEBEC) LABELS='$(E2E_LABELS)' SKIP='$(E2E_SKIP)' TIMEOUT=$${TIMEOUT:-8h} \
 	  EXPECTED_FAILURES=tests/e2e/testdata/e2e-expected-failures.txt \
 	  tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
+
+# Those tests of `make e2e` that need NFS or cgroup v2, in a QEMU guest.
+e2e-guest:
+	@.ci/packages cgroup-v2
+	GUEST=1 $(MAKE) e2e E2E_SKIP='$(E2E_CLOUDS)' FOCUS='$(or $(FOCUS),$(E2E_NFS)|Pod Level Resources Fix Defaulting)'
 
 # Runs the worker scenarios in a QEMU guest with cgroup v2, and joins upstream's kubelet there. SCENARIOS selects others.
 cgroup-v2: build
