@@ -71,7 +71,7 @@ impl Client {
     }
 
     /// Returns the index of the master that receives the requests.
-    pub(super) fn master(&self) -> usize {
+    fn master(&self) -> usize {
         *self.master.borrow()
     }
 
@@ -80,9 +80,9 @@ impl Client {
         self.pools[self.master()].clone()
     }
 
-    /// Waits until requests no longer go to `master`.
-    pub(super) async fn moved_from(&self, master: usize) {
-        self.master.subscribe().wait_for(|current| *current != master).await.ok();
+    /// Returns a client for each master.
+    pub(super) fn each_master(&self) -> impl Iterator<Item = Client> {
+        (0..self.pools.len()).map(|index| Client { master: watch::Sender::new(index), ..self.clone() })
     }
 
     /// Returns the lease holder according to the current master. Fails on clusters other than Xebec.
@@ -92,8 +92,7 @@ impl Client {
 
     /// Polls all masters. If one holds the lease, directs this client and its clones to it.
     pub(super) async fn switch_to_holder(&self) -> Option<Leader> {
-        let polls = (0..self.pools.len()).map(|index| async move {
-            let pinned = Client { master: watch::Sender::new(index), ..self.clone() };
+        let polls = self.each_master().enumerate().map(|(index, pinned)| async move {
             let leader = tokio::time::timeout(LEADER_TIMEOUT, pinned.leader()).await.ok()?.ok()?;
             leader.is_self.then_some((index, leader))
         });

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use futures::future::select_all;
 use serde_json::json;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -90,17 +91,14 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Retries a write until it succeeds.
+/// Retries a write on all masters until one accepts it. Finding the holder first would time the polls of the dead one.
 async fn first_write(client: &Client, pod: &str) {
-    let (path, patch) =
-        (client.namespaced(&format!("pods/{pod}")), json!({"metadata": {"annotations": {"n": "failover"}}}));
-    loop {
-        tokio::select! {
-            () = client.moved_from(client.master()) => {}
-            outcome = client.patch(&path, &patch) => match outcome {
-                Ok(()) => return,
-                Err(_) => sleep(POLL).await,
-            },
+    let path = client.namespaced(&format!("pods/{pod}"));
+    let patch = json!({"metadata": {"annotations": {"n": "failover"}}});
+    let write = async |master: Client| {
+        while master.patch(&path, &patch).await.is_err() {
+            sleep(POLL).await;
         }
-    }
+    };
+    select_all(client.each_master().map(|master| Box::pin(write(master)))).await;
 }
