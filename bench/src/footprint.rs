@@ -26,8 +26,8 @@ pub struct Footprint {
     /// Number of workers.
     #[arg(long, default_value_t = 1)]
     workers: u8,
-    /// Idle time before the measurement, in seconds.
-    #[arg(long, default_value_t = 20)]
+    /// Idle time before the measurement, in seconds. A new cluster writes more in its first minute.
+    #[arg(long, default_value_t = 75)]
     rest: u64,
     /// Time over which CPU time and disk writes are averaged.
     #[arg(long, default_value = "1m", value_parser = crate::parse_window)]

@@ -307,6 +307,8 @@ struct Target {
     deposed: CancellationToken,
     /// Whether the connection to the leader has broken, and no master has been confirmed since.
     is_lost: bool,
+    /// No watch starts before this time.
+    watches_from: tokio::time::Instant,
 }
 
 impl Target {
@@ -327,6 +329,7 @@ impl Target {
             moved: CancellationToken::new(),
             deposed: CancellationToken::new(),
             is_lost: false,
+            watches_from: tokio::time::Instant::now(),
         })
     }
 
@@ -503,6 +506,10 @@ async fn follow_announcements(target: &watch::Sender<Target>, coverage: &watch::
         let known = target.borrow().leader.as_ref().map(Leader::since);
         let mut newer = subscriptions.leaders();
         newer.retain(|leader| Some(leader.since()) > known);
+        if known.is_some() && newer.iter().any(|leader| target.borrow().accepts(leader)) {
+            let due = tokio::time::Instant::now() + subscriptions.resume_delay();
+            target.send_modify(|target| target.watches_from = due);
+        }
         switch_leader(target, newer);
 
         let current = targets.borrow_and_update().clone();
@@ -578,6 +585,8 @@ impl Transport {
         if streams {
             let _ =
                 tokio::time::timeout(SUCCESSOR_WAIT, self.target.wait_for(|target| !target.is_lost)).await;
+            let due = self.target.borrow().watches_from;
+            tokio::time::sleep_until(due).await;
         }
         let Target { http, base, moved, deposed, refusal, .. } = self.target.borrow().clone();
         if let Some(refusal) = refusal {

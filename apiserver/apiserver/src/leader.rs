@@ -37,16 +37,19 @@ pub(crate) struct Announcer(watch::Sender<Bytes>);
 
 impl Announcer {
     pub(crate) fn new(store: &StoreHandle) -> Announcer {
-        Announcer(watch::Sender::new(encode(store)))
+        Announcer(watch::Sender::new(encode(&announcement(store))))
     }
 
     /// Follows `store` until the future is dropped.
     pub(crate) async fn run(&self, store: &StoreHandle) {
         let mut changes = store.leader_lease_changes();
+        let mut announced = None;
         loop {
-            let line = encode(store);
-            if *self.0.borrow() != line {
-                self.0.send_replace(line);
+            let latest = announcement(store);
+            if announced.as_ref() != Some(&latest) {
+                let counted = Announcement { subscribers: self.0.receiver_count(), ..latest.clone() };
+                self.0.send_replace(encode(&counted));
+                announced = Some(latest);
             }
             // A lease lapses under overload, which is the worst time to wake every node.
             tokio::select! {
@@ -80,13 +83,18 @@ async fn next_holder(store: &StoreHandle, changes: &mut watch::Receiver<u64>) ->
     false
 }
 
-fn encode(store: &StoreHandle) -> Bytes {
+/// Leaves out the number of subscribers, whose changes are not worth announcing.
+fn announcement(store: &StoreHandle) -> Announcement {
     let voters = store.status().members.into_iter().filter(|(_, kind)| *kind == MemberKind::Voter);
-    let announcement = Announcement {
+    Announcement {
         leader: current(store).map(|leader| Leader { expires_in_milliseconds: 0, ..leader }),
         voters: voters.map(|(member, _)| member.client_url).collect(),
-    };
-    let mut line = serde_json::to_vec(&announcement).expect("invariant: an announcement serializes");
+        subscribers: 0,
+    }
+}
+
+fn encode(announcement: &Announcement) -> Bytes {
+    let mut line = serde_json::to_vec(announcement).expect("invariant: an announcement serializes");
     line.push(b'\n');
     line.into()
 }

@@ -16,6 +16,9 @@ pub struct Announcement {
     pub leader: Option<Leader>,
     /// The URLs of the API servers of all voters.
     pub voters: Vec<String>,
+    /// The number of clients that were told of this change. They spread their reconnections accordingly.
+    #[serde(default)]
+    pub subscribers: usize,
 }
 
 /// A master's response from the leader endpoint.

@@ -18,6 +18,11 @@ use transport::Client as Http;
 
 /// Polls stand in for missing subscriptions, so this delays no failover.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
+/// The time over which the watches of all nodes resume, for each node. A master needs about three times as much CPU
+/// time for them.
+const SPREAD_PER_NODE: Duration = Duration::from_millis(1);
+/// That time stops growing at upstream's largest cluster.
+const SPREAD_NODES_MAX: usize = 5000;
 const LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// How far announcements make polling unnecessary.
@@ -77,6 +82,16 @@ impl Subscriptions {
     /// Returns the holders that the masters have announced.
     pub(super) fn leaders(&self) -> Vec<Leader> {
         self.by_master.keys().filter_map(|master| self.leader(master)).collect()
+    }
+
+    /// Returns a random delay for this node's watches, so that a new holder does not get those of all nodes at once.
+    pub(super) fn resume_delay(&self) -> Duration {
+        let counts = self.by_master.keys().map(|master| match self.heard(master) {
+            Heard::Open(announcement) => announcement.subscribers,
+            Heard::Nothing | Heard::Ended => 0,
+        });
+        let nodes = counts.max().unwrap_or(0).min(SPREAD_NODES_MAX);
+        SPREAD_PER_NODE.mul_f64(nodes as f64 * fastrand::f64())
     }
 
     /// Returns whether the subscription to `master` has broken.

@@ -234,10 +234,11 @@ pub fn plan(view: &View<'_>) -> Plan {
                 }
             }
             (Some(pods), None) if attachment.status.as_ref().is_none_or(|status| !status.attached) => {
-                let Some(created) = &attachment.metadata.creation_timestamp else { continue };
-                let waited = Duration::try_from(view.now.duration_since(created.0)).unwrap_or_default();
-                if waited < ATTACH_WAIT_MAX {
-                    delays.push(ATTACH_WAIT_MAX.saturating_sub(waited));
+                if attachment.metadata.creation_timestamp.is_none() {
+                    continue;
+                }
+                if let Some(delay) = attach_wait_left(attachment, view.now) {
+                    delays.push(delay);
                     continue;
                 }
                 let message = format!(
@@ -250,8 +251,11 @@ pub fn plan(view: &View<'_>) -> Plan {
                 );
             }
             (None, _) if attachment.metadata.deletion_timestamp.is_some() => {}
-            // The node's use of the volume does not depend on this attachment.
-            (None, _) if !is_attach_required(view) => actions.push(Action::delete(attachment.as_ref(), "")),
+            // The node's use of the volume does not depend on it, unless a mount has begun to wait for it.
+            (None, _) if !is_attach_required(view) => match attach_wait_left(attachment, view.now) {
+                Some(delay) => delays.push(delay),
+                None => actions.push(Action::delete(attachment.as_ref(), "")),
+            },
             (None, _) => {
                 let node = view.nodes.iter().find(|found| found.metadata.name.as_deref() == Some(node));
                 match node.and_then(|node| detach_delay(csi, node, view.now)) {
@@ -342,6 +346,13 @@ fn detach_delay(csi: &CSIPersistentVolumeSource, node: &Node, now: Timestamp) ->
     let waited = unready.and_then(|condition| condition.last_transition_time.as_ref());
     let waited = waited.and_then(|since| Duration::try_from(now.duration_since(since.0)).ok());
     UNMOUNT_WAIT_MAX.checked_sub(waited.unwrap_or_default()).filter(|left| !left.is_zero())
+}
+
+/// Returns how much longer the attacher has to respond to a new attachment.
+fn attach_wait_left(attachment: &VolumeAttachment, now: Timestamp) -> Option<Duration> {
+    let created = attachment.metadata.creation_timestamp.as_ref()?;
+    let waited = Duration::try_from(now.duration_since(created.0)).unwrap_or_default();
+    ATTACH_WAIT_MAX.checked_sub(waited).filter(|left| !left.is_zero())
 }
 
 fn is_attach_required(view: &View<'_>) -> bool {
