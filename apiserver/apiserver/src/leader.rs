@@ -43,7 +43,7 @@ impl Announcer {
     /// Follows `store` until the future is dropped.
     pub(crate) async fn run(&self, store: &StoreHandle) {
         let mut changes = store.leader_lease_changes();
-        let mut announced = None;
+        let mut announced: Option<Announcement> = serde_json::from_slice(&self.0.borrow()).ok();
         loop {
             let latest = announcement(store);
             if announced.as_ref() != Some(&latest) {

@@ -78,7 +78,9 @@ async fn the_holder_is_announced_only_to_authenticated_clients() {
     let mut announcements = api.watch(path).await;
     assert_eq!(announcements.next().await.expect("the state")["leader"]["self"], true);
     store.is_leader.store(false, Ordering::Relaxed);
-    assert_eq!(announcements.next().await.expect("the change")["leader"]["self"], false);
+    let change = announcements.next().await.expect("the change");
+    assert_eq!(change["leader"]["self"], false);
+    assert_eq!(change["subscribers"], 1);
     let anonymous = api.server.in_process(auth::UserInfo::new(auth::ANONYMOUS, ["system:unauthenticated"]));
     assert_eq!(send_as(&anonymous, Method::GET, path, &[], "").await.expect(200)["self"], false);
 }

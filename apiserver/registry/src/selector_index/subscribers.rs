@@ -51,8 +51,22 @@ struct Subscriber {
 pub(super) struct Subscribers {
     by_id: HashMap<u64, Subscriber>,
     /// The subscribers by namespace and term. [`Term::ANY`] leads to those without an equality requirement.
-    routes: BTreeSet<(Term, u64)>,
+    routes: BTreeSet<(Term, Interest, u64)>,
     next_id: u64,
+}
+
+/// The updates that can concern a subscriber. Every worker watches the projection of all Nodes, so visiting those
+/// watches for each status report would cost the square of their number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Interest {
+    AllUpdates,
+    ChangedAttributes,
+}
+
+impl Interest {
+    fn of(selection: &Selection) -> Interest {
+        if selection.skips_unchanged { Interest::ChangedAttributes } else { Interest::AllUpdates }
+    }
 }
 
 impl Subscribers {
@@ -68,15 +82,16 @@ impl Subscribers {
             terms.iter().map(|term| term.in_namespace(selection.selected_namespace())).collect();
         let (id, wake) = (self.next_id, Arc::new(Notify::new()));
         self.next_id += 1;
-        self.routes.extend(routes.iter().map(|route| (*route, id)));
+        self.routes.extend(routes.iter().map(|route| (*route, Interest::of(&selection), id)));
         self.by_id
             .insert(id, Subscriber { selection, routes, cursor, is_behind: true, wake: Arc::clone(&wake) });
         (id, wake)
     }
 
     pub(super) fn remove(&mut self, id: u64) {
-        for route in self.by_id.remove(&id).into_iter().flat_map(|subscriber| subscriber.routes) {
-            self.routes.remove(&(route, id));
+        let Some(subscriber) = self.by_id.remove(&id) else { return };
+        for route in subscriber.routes {
+            self.routes.remove(&(route, Interest::of(&subscriber.selection), id));
         }
     }
 
@@ -88,10 +103,14 @@ impl Subscribers {
         let versions =
             change.before.iter().chain(&change.after).filter_map(|entry| entry.attributes.as_ref());
         let mut versions: Vec<_> = versions.collect();
+        let is_unchanged = matches!(versions[..], [before, after] if Arc::ptr_eq(before, after));
+        let last = if is_unchanged { Interest::AllUpdates } else { Interest::ChangedAttributes };
         versions.dedup_by(|one, other| Arc::ptr_eq(one, other));
         for term in versions.iter().flat_map(|attributes| attributes.terms()).chain([Term::ANY]) {
             for route in [term.in_namespace(namespace), term.in_namespace("")] {
-                for (_, id) in self.routes.range((route, 0)..=(route, u64::MAX)) {
+                for (_, _, id) in
+                    self.routes.range((route, Interest::AllUpdates, 0)..=(route, last, u64::MAX))
+                {
                     if let Some(subscriber) = self.by_id.get_mut(id)
                         && !subscriber.is_behind
                         && subscriber.cursor < change.revision
