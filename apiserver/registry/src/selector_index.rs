@@ -178,13 +178,18 @@ impl SelectorIndex {
 
     /// Reads an object as of `revision`, at which it was last modified at `modified`.
     async fn read(&self, key: &[u8], modified: Revision, revision: Revision) -> Option<Arc<KeyValue>> {
-        let latest = Range::now(KeyRange::key(Key::copy_from_slice(key)));
-        match self.store.range_local(&latest).ok()?.kvs.pop() {
-            Some(kv) if kv.mod_revision == modified => Some(kv),
-            _ => {
-                self.store.read(&Range { revision: Some(revision), ..latest }, WAIT_MAX).await.ok()?.kvs.pop()
-            }
+        if let Some(kv) = self.read_if_latest(key, modified) {
+            return Some(kv);
         }
+        let range =
+            Range { revision: Some(revision), ..Range::now(KeyRange::key(Key::copy_from_slice(key))) };
+        self.store.read(&range, WAIT_MAX).await.ok()?.kvs.pop()
+    }
+
+    /// Returns an object from memory, if it was last modified at `modified`.
+    pub(crate) fn read_if_latest(&self, key: &[u8], modified: Revision) -> Option<Arc<KeyValue>> {
+        let latest = Range::now(KeyRange::key(Key::copy_from_slice(key)));
+        self.store.range_local(&latest).ok()?.kvs.pop().filter(|kv| kv.mod_revision == modified)
     }
 
     /// Waits until the index has reached `revision`, which the store must have applied, and returns its revision.

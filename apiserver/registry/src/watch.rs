@@ -336,6 +336,13 @@ async fn fetch(
     revision: Revision,
     change: &SelectedChange,
 ) -> Result<Option<WatchEvent>, ApiError> {
+    // The store's event includes the previous state, which every subscriber would read from the disk.
+    if change.is_selected
+        && let Some(kv) = index.read_if_latest(&change.key, revision)
+    {
+        let event = if change.was_selected { WatchEvent::Modified } else { WatchEvent::Added };
+        return Ok(Some(event(StoredObject::from_kv(&kv))));
+    }
     let mut history =
         index.watch_store(KeyRange::key(Key::copy_from_slice(&change.key)), Revision(revision.0 - 1))?;
     match history.next().await.map_err(|error| store_errors::watch_error(&error))? {

@@ -9,7 +9,8 @@ use store_api::Revision;
 use crate::selection::Selection;
 use crate::selector_attributes::Decoded;
 
-/// Capacity of a log: about 8,000 changes of typical pods. Readers that are further behind scan the store.
+/// Capacity of a log: about 8,000 changes of typical pods, or 35,000 status reports of nodes.
+/// Readers that are further behind scan the store.
 const LOG_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A copy of a store key. The store's own would keep the object's value allocated.
@@ -46,9 +47,20 @@ impl Change {
         selected
     }
 
+    /// Returns whether this is an update that left the attributes as they were, so that both versions share them.
+    pub(super) fn keeps_attributes(&self) -> bool {
+        let [before, after] = [&self.before, &self.after].map(|entry| entry.as_ref()?.attributes.as_ref());
+        before.zip(after).is_some_and(|(before, after)| Arc::ptr_eq(before, after))
+    }
+
     fn bytes(&self) -> usize {
+        let own = size_of::<Change>() + self.key.len();
+        // The table holds these attributes too, until a later change replaces them and is charged for them.
+        if self.keeps_attributes() {
+            return own;
+        }
         let attributes = self.before.iter().chain(&self.after).filter_map(|entry| entry.attributes.as_ref());
-        size_of::<Change>() + self.key.len() + attributes.map(|attributes| attributes.bytes()).sum::<usize>()
+        own + attributes.map(|attributes| attributes.bytes()).sum::<usize>()
     }
 }
 

@@ -103,8 +103,7 @@ impl Subscribers {
         let versions =
             change.before.iter().chain(&change.after).filter_map(|entry| entry.attributes.as_ref());
         let mut versions: Vec<_> = versions.collect();
-        let is_unchanged = matches!(versions[..], [before, after] if Arc::ptr_eq(before, after));
-        let last = if is_unchanged { Interest::AllUpdates } else { Interest::ChangedAttributes };
+        let last = if change.keeps_attributes() { Interest::AllUpdates } else { Interest::ChangedAttributes };
         versions.dedup_by(|one, other| Arc::ptr_eq(one, other));
         for term in versions.iter().flat_map(|attributes| attributes.terms()).chain([Term::ANY]) {
             for route in [term.in_namespace(namespace), term.in_namespace("")] {
