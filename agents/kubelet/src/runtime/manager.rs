@@ -53,6 +53,8 @@ const GRACE_MIN: Duration = Duration::from_secs(2);
 const POST_START_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for which a container waits for the list of Services that its environment is built from.
 const SERVICES_WAIT: Duration = Duration::from_secs(10);
+/// The longest that a deleted pod's other containers keep running because the start of one hangs.
+const START_WAIT: Duration = Duration::from_secs(10);
 
 /// Executes the steps of pod plans. One instance is shared by all pod workers.
 pub(crate) struct RuntimeManager {
@@ -315,7 +317,7 @@ impl RuntimeManager {
     /// Waits until no container of the pod is being started. A start that is cancelled would be reported as the
     /// container's failure.
     pub(crate) async fn wait_for_start(&self, pod: &Pod) {
-        self.starts.lock(PodIdentity::of(pod).uid).await;
+        let _ = tokio::time::timeout(START_WAIT, self.starts.lock(PodIdentity::of(pod).uid)).await;
     }
 
     /// Pulls and mounts the image volumes that a container uses.
