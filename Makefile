@@ -19,10 +19,10 @@ PARTS ?=
 FOCUS ?=
 # The Ginkgo label filter of `make e2e`. The disruptive tests need SSH.
 E2E_LABELS ?= !Conformance && Feature: isEmpty && !Disruptive && !Flaky
-# The tests that it skips: those of particular clouds, and those that need the kernel's NFS client if that is missing.
+# The tests that it skips: those of particular clouds, and those that need an NFS client if that is missing.
 E2E_NFS := Driver: nfs|PersistentVolumes NFS
 E2E_CLOUDS := \[Provider:|gce-localssd
-E2E_SKIP ?= $(E2E_CLOUDS)$(shell grep -qw nfs /proc/filesystems || echo '|$(E2E_NFS)')
+E2E_SKIP ?= $(E2E_CLOUDS)$(shell grep -qw nfs /proc/filesystems && [ -x /sbin/mount.nfs ] || echo '|$(E2E_NFS)')
 # Targets of `make fuzz`, and the time for each; empty means all.
 TARGETS ?=
 FUZZ_SECONDS ?= 300
