@@ -25,7 +25,7 @@ type driver struct {
 	csi.UnimplementedNodeServer
 	name, node, dir, mutableParameter string
 	limit                             int64
-	attaches                          bool
+	attaches, checksLifecycle         bool
 
 	lock      sync.Mutex
 	volumes   map[string]*volume
@@ -52,7 +52,8 @@ func hostPathPlugin() {
 	flag.Int64Var(&d.limit, "attach-limit", 0, "the limit to report")
 	flag.BoolVar(&d.attaches, "enable-attach", false, "requires ControllerPublishVolume")
 	flag.Bool("enable-topology", true, "has no effect")
-	parseFlags("statedir", "check-volume-lifecycle", "node-expand-required", "enable-controller-modify-volume")
+	flag.BoolVar(&d.checksLifecycle, "check-volume-lifecycle", false, "refuses to detach a staged volume")
+	parseFlags("statedir", "node-expand-required", "enable-controller-modify-volume")
 	if *remote != "" {
 		pair(*endpoint, listen(*remote))
 		return

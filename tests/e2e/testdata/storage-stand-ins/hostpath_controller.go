@@ -125,7 +125,7 @@ func (d *driver) ControllerPublishVolume(_ context.Context, r *csi.ControllerPub
 
 func (d *driver) ControllerUnpublishVolume(_ context.Context, r *csi.ControllerUnpublishVolumeRequest) (*csi.ControllerUnpublishVolumeResponse, error) {
 	if v := d.volumes[r.VolumeId]; v != nil {
-		if v.IsStaged {
+		if v.IsStaged && d.checksLifecycle {
 			return nil, outOfOrder("staged")
 		}
 		v.IsAttached = false
