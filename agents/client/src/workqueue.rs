@@ -161,6 +161,10 @@ impl<T: Clone + Ord> Workqueue<T> {
 
     /// Waits for the next ready key. Cancel-safe.
     pub async fn take(&self) -> WorkItem<'_, T> {
+        // Work that needs no request never waits, so a backlog would keep the informers and heartbeats off this thread.
+        if self.ready_len() > 0 {
+            tokio::task::yield_now().await;
+        }
         WorkItem { key: self.next().await, queue: self, finished: false }
     }
 
@@ -321,6 +325,17 @@ mod tests {
         assert_eq!(queue.ready_len(), 0, "a key in progress must not be ready");
         work.finish();
         assert_eq!(*queue.take().await.key(), "a");
+    }
+
+    #[tokio::test]
+    async fn other_tasks_run_during_a_backlog() {
+        let queue = Workqueue::default();
+        (0..10).for_each(|key| queue.add(key));
+        let other = tokio::spawn(async {});
+        while queue.ready_len() > 0 {
+            queue.take().await.finish();
+        }
+        assert!(other.is_finished());
     }
 
     #[tokio::test(start_paused = true)]
