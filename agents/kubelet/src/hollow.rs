@@ -21,7 +21,7 @@ use crate::cri::Readiness;
 use crate::node::lease;
 use crate::node::machine::{MachineInfo, Reserved};
 use crate::node::status::{self, NodeObservation};
-use crate::node::status_updater::STATUS_REPORT_INTERVAL;
+use crate::node::status_updater::next_report;
 use crate::plan::sync_state::SyncState;
 use crate::pod::identity::runtime_uid;
 use crate::runtime::observed::{self, Observed, Sandbox};
@@ -80,7 +80,7 @@ impl HollowKubelet {
         let name = &self.config.node_name;
         let mut cached = None;
         let mut backoff = lease::RETRY;
-        let mut reported_at = tokio::time::Instant::now();
+        let mut due_at = next_report();
         loop {
             let renewed =
                 Box::pin(lease::renew(&self.client, &self.config, cached.take(), |_, _| None)).await;
@@ -92,10 +92,10 @@ impl HollowKubelet {
             backoff.reset();
             if let Some(node) = self.nodes.get(&ObjectKey::new("", name))
                 && let Some(published) = &node.status
-                && (reported_at.elapsed() >= STATUS_REPORT_INTERVAL || !status::is_ready(published))
+                && (due_at <= tokio::time::Instant::now() || !status::is_ready(published))
                 && Box::pin(self.report_status(published)).await.is_ok()
             {
-                reported_at = tokio::time::Instant::now();
+                due_at = next_report();
             }
             tokio::time::sleep(lease::until_slot(
                 name,

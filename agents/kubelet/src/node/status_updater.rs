@@ -19,12 +19,18 @@ use crate::node::runtime_health::RuntimeHealth;
 use crate::node::status;
 use crate::pod_workers::worker::WorkerContext;
 
-/// Interval at which an unchanged status is written.
-pub(crate) const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
+/// Average interval at which an unchanged status is written.
+const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// Poll interval while the node is not ready. It is short so that readiness is reported promptly.
 const UNREADY_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed write.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+
+/// Returns when a status that has just been written is due again. It varies by half either way, or nodes that started
+/// together would report together forever.
+pub(crate) fn next_report() -> Instant {
+    Instant::now() + STATUS_REPORT_INTERVAL.mul_f64(0.5 + fastrand::f64())
+}
 
 /// Registers the Node and keeps its status up to date.
 pub(crate) async fn run(
@@ -81,9 +87,9 @@ pub(crate) async fn run(
         devices.advertise(&mut status);
         status::add_extended_resources(&mut status, &published);
         let ready = status::is_ready(&status);
-        let mut due = written.as_ref().is_none_or(|(last, at)| {
-            at.elapsed() >= STATUS_REPORT_INTERVAL || !status::is_same(last, &status)
-        });
+        let mut due = written
+            .as_ref()
+            .is_none_or(|(last, due_at)| *due_at <= Instant::now() || !status::is_same(last, &status));
         registered = Some(known);
         if !due
             && !status::has_same_conditions(&published, &status)
@@ -108,7 +114,7 @@ pub(crate) async fn run(
                         let message = format!("Node {} status is now: NodeReady", node.config.node_name);
                         node.events.normal(node_ref(&node.config.node_name), "NodeReady", message);
                     }
-                    written = Some((status, Instant::now()));
+                    written = Some((status, next_report()));
                 }
                 Err(kube::Error::Api(response)) if response.code == 404 => {
                     tracing::warn!(node = node.config.node_name, "node was deleted; registering again");
