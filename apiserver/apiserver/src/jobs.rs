@@ -27,7 +27,7 @@ pub(crate) fn start(server: &Arc<ServerState>) {
     spawn("custom-resources", Impact::Unready, |server, task| {
         Box::pin(Arc::clone(&server.custom_resources).run(task))
     });
-    spawn("leader-announcer", Impact::Degraded, |server, _| Box::pin(server.announcer.run(&server.store)));
+    spawn("leader-announcer", Impact::Degraded, |server, _| Box::pin(server.announcer.run(&server.registry)));
     spawn("quorum-monitor", Impact::Degraded, |server, _| Box::pin(server.quorum.run(&server.store)));
     spawn("flow-control", Impact::Degraded, |server, task| {
         Box::pin(server.flow_control.run(&server.registry, task))

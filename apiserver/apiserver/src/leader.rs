@@ -8,6 +8,7 @@ use bytes::Bytes;
 use endpoints::leader::{Announcement, Leader};
 use futures::{StreamExt, stream};
 use http::{Response, StatusCode};
+use registry::Registry;
 use store_api::StoreHandle;
 use store_api::status::MemberKind;
 use tokio::sync::watch;
@@ -40,8 +41,9 @@ impl Announcer {
         Announcer(watch::Sender::new(encode(&announcement(store))))
     }
 
-    /// Follows `store` until the future is dropped.
-    pub(crate) async fn run(&self, store: &StoreHandle) {
+    /// Follows the store until the future is dropped.
+    pub(crate) async fn run(&self, registry: &Registry) {
+        let store = registry.store();
         let mut changes = store.leader_lease_changes();
         let mut announced: Option<Announcement> = serde_json::from_slice(&self.0.borrow()).ok();
         loop {
@@ -50,6 +52,10 @@ impl Announcer {
                 let counted = Announcement { subscribers: self.0.receiver_count(), ..latest.clone() };
                 self.0.send_replace(encode(&counted));
                 announced = Some(latest);
+            }
+            // The subscribers would all move here at once, which is too late to index their pods.
+            if self.0.receiver_count() > 0 {
+                registry.keep_worker_indexes();
             }
             // A lease lapses under overload, which is the worst time to wake every node.
             tokio::select! {

@@ -120,6 +120,15 @@ impl Registry {
         })
     }
 
+    /// Starts the selector indexes that every worker's watches use, or keeps them for another five minutes.
+    pub fn keep_worker_indexes(&self) {
+        let catalog = self.catalog().snapshot();
+        for kind in ["pods", "nodes"].into_iter().filter_map(|resource| catalog.resource("", "v1", resource))
+        {
+            self.selector_indexes.get(&self.store, self.catalog(), kind);
+        }
+    }
+
     fn index_for(&self, kind: &Arc<Kind>, selection: &Selection) -> Option<Arc<SelectorIndex>> {
         selection.is_indexed().then(|| self.selector_indexes.get(&self.store, self.catalog(), kind))
     }

@@ -4,7 +4,7 @@
 //! The first request that selects on an attribute of a kind starts that kind's index. Its task decodes each
 //! object and each later write once, and keeps only the keys and attributes: objects are still read from the
 //! store. An index is an optimization. Whatever it cannot answer is served by scanning the store, with the same
-//! result.
+//! result. Only the number of watches that do so because they are too far behind is limited.
 
 mod change_log;
 mod subscribers;
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use store_api::{
     Event, EventKind, Key, KeyRange, KeyValue, Range, Revision, StoreHandle, Watch, WatchRequest,
 };
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use self::change_log::{Change, ChangeLog, Entry};
@@ -44,6 +44,9 @@ const LARGE_OBJECT_BYTES: usize = 16 * 1024;
 const BACKFILL_REVISIONS_MAX: u64 = 100_000;
 /// Maximum time that a watch waits for another to extend the log.
 const BACKFILL_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of watches that read the store because they are behind the log. Each decodes every change, so those of
+/// all nodes would fall further behind and take the API server with them. Upstream's watch cache allows none.
+const REPLAYS_MAX: usize = 16;
 
 const JOB: Job = Job::new(
     "selector-index",
@@ -92,6 +95,7 @@ impl SelectorIndexes {
             status: watch::Sender::new(Status::Building),
             progress_wanted: Notify::new(),
             backfill: tokio::sync::Mutex::default(),
+            replays: Arc::new(Semaphore::new(REPLAYS_MAX)),
             is_used: AtomicBool::new(true),
         });
         running.by_kind.insert(kind.gvk.clone(), Arc::downgrade(&index));
@@ -111,6 +115,7 @@ pub(crate) struct SelectorIndex {
     progress_wanted: Notify,
     /// Held while the log is extended into the past.
     backfill: tokio::sync::Mutex<()>,
+    replays: Arc<Semaphore>,
     is_used: AtomicBool,
 }
 
@@ -266,6 +271,18 @@ impl SelectorIndex {
         let table = table.as_ref().filter(|table| table.log.floor() <= revision)?;
         let (id, wake) = subscribers.add(table, Arc::clone(selection), revision);
         Some(Subscription { index: Arc::clone(self), id, wake, status: self.status.subscribe() })
+    }
+
+    /// Admits a watch that has reached `revision` to read the store. It gets a permit to hold if it is behind the log.
+    /// Fails with 410, which makes the client relist, if too many are.
+    pub(crate) fn admit_replay(&self, revision: Revision) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+        match self.state.lock().table.as_ref().map(|table| table.log.floor()) {
+            Some(floor) if revision < floor => {
+                let permit = Arc::clone(&self.replays).try_acquire_owned();
+                permit.map(Some).map_err(|_| ApiError::expired_watch(revision.0, floor.0))
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Starts a store watch on the changes in `range` after `revision`.

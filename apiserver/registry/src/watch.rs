@@ -6,7 +6,8 @@
 //! most one revision is buffered.
 //!
 //! A watch with selectors subscribes to its kind's selector index, which wakes it only for the changes that it
-//! selects. While it is further behind than the index's log, it reads and evaluates every event of its range.
+//! selects. While it is further behind than the index's log, it reads and evaluates every event of its range, or
+//! expires if many others do so already.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use apimachinery::ApiError;
 use store_api::{Event, EventKind, Key, KeyRange, KeyValue, Revision, Watch, WatchItem};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::codec::StoredObject;
@@ -53,6 +55,8 @@ pub struct ApiWatch {
     /// The source of changes, or the error to report if the watch failed to start.
     source: Result<Source, Option<ApiError>>,
     index: Option<Arc<SelectorIndex>>,
+    /// Held while the watch is behind the index's log.
+    replay: Option<OwnedSemaphorePermit>,
     selection: Arc<Selection>,
     namespace: Option<NamespaceGuard>,
     /// Initial objects that have not been sent yet.
@@ -129,6 +133,7 @@ impl ApiWatch {
             is_muted,
             source: Ok(Source::Store(source)),
             index,
+            replay: None,
             selection: Arc::new(selection),
             namespace: start.namespace,
             is_initial_selected: start.is_initial_selected,
@@ -149,6 +154,7 @@ impl ApiWatch {
         ApiWatch {
             source: Err(Some(error)),
             index: None,
+            replay: None,
             selection: Arc::new(selection),
             namespace: None,
             is_initial_selected: false,
@@ -197,10 +203,8 @@ impl ApiWatch {
             } else {
                 self.ends_at
             };
-            if let (Ok(Source::Store(_)), Some(index)) = (&self.source, &self.index)
-                && let Some(subscription) = index.subscribe(&self.selection, self.progress)
-            {
-                self.source = Ok(Source::Index(subscription));
+            if let Err(error) = self.join_index() {
+                return Some(Err(error));
             }
             // One report of progress arms the next bookmark, which then asks for the latest.
             let progress_after =
@@ -254,6 +258,18 @@ impl ApiWatch {
             return Ok(Some(WatchEvent::Bookmark { revision, initial_events_end: true }));
         }
         Ok(self.pending.pop_front())
+    }
+
+    /// Moves from the store to the index if that has the next changes. Fails if the watch may not stay behind.
+    fn join_index(&mut self) -> Result<(), ApiError> {
+        let (Ok(Source::Store(_)), Some(index)) = (&self.source, &self.index) else { return Ok(()) };
+        if let Some(subscription) = index.subscribe(&self.selection, self.progress) {
+            self.source = Ok(Source::Index(subscription));
+            self.replay = None;
+        } else if self.replay.is_none() {
+            self.replay = index.admit_replay(self.progress)?;
+        }
+        Ok(())
     }
 
     fn push_bookmark(&mut self) {

@@ -206,6 +206,33 @@ async fn a_watch_that_falls_behind_the_index_loses_no_event() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_few_watches_at_a_time_replay_what_the_index_has_dropped() {
+    let api = Api::start_follower().await;
+    let (collection, start) = ("/api/v1/pods?labelSelector=x", api.store.revision());
+    api.get(collection).await.expect(200);
+    // Each event is too large to be sent with the next, and together they overflow the log.
+    for n in 0..10 {
+        write(&api, vec![put_pod("a", "large", json!({"x": n.to_string().repeat(500_000)}), "")]).await;
+    }
+    api.get(collection).await.expect(200);
+    let watch_from =
+        async |revision: u64| api.watch(&format!("{collection}&watch=1&resourceVersion={revision}")).await;
+    let mut replaying = Vec::new();
+    for _ in 0..16 {
+        let mut watch = watch_from(start.0).await;
+        assert_eq!(watch.summary().await, "ADDED large");
+        replaying.push(watch);
+    }
+    assert_eq!(watch_from(start.0).await.next().await.expect("an error")["object"]["code"], 410);
+    assert_eq!(watch_from(api.store.revision().0 - 1).await.summary().await, "MODIFIED large");
+    // One that catches up makes room.
+    for _ in 1..10 {
+        assert_eq!(replaying[0].summary().await, "MODIFIED large");
+    }
+    assert_eq!(watch_from(start.0).await.summary().await, "ADDED large");
+}
+
+#[tokio::test(start_paused = true)]
 async fn bookmarks_advance_past_changes_that_are_not_selected() {
     let api = Api::start_follower().await;
     let path = "/api/v1/pods?watch=1&allowWatchBookmarks=true&fieldSelector=spec.nodeName=n";

@@ -9,9 +9,12 @@ use store_api::Revision;
 use crate::selection::Selection;
 use crate::selector_attributes::Decoded;
 
-/// Capacity of a log: about 8,000 changes of typical pods, or 35,000 status reports of nodes.
+/// The least capacity of a log: about 8,000 changes of typical pods, or 35,000 status reports of nodes.
 /// Readers that are further behind scan the store.
-const LOG_BYTES_MAX: usize = 4 * 1024 * 1024;
+const CAPACITY_MIN: usize = 4 * 1024 * 1024;
+/// Capacity for each object of a large collection. A watch resumes from a bookmark that is up to a minute old, in which
+/// time a quarter of all pods may thus change.
+const CAPACITY_PER_OBJECT: usize = 128;
 
 /// A copy of a store key. The store's own would keep the object's value allocated.
 pub(super) type ObjectKey = Arc<[u8]>;
@@ -70,12 +73,18 @@ pub(super) struct ChangeLog {
     floor: Revision,
     changes: VecDeque<Change>,
     bytes: usize,
+    capacity: usize,
     is_full: bool,
 }
 
 impl ChangeLog {
     pub(super) fn new(floor: Revision) -> ChangeLog {
-        ChangeLog { floor, changes: VecDeque::new(), bytes: 0, is_full: false }
+        ChangeLog { floor, changes: VecDeque::new(), bytes: 0, capacity: CAPACITY_MIN, is_full: false }
+    }
+
+    /// Sets the capacity for a collection of this many objects.
+    pub(super) fn size_for(&mut self, objects: usize) {
+        self.capacity = CAPACITY_MIN.max(objects * CAPACITY_PER_OBJECT);
     }
 
     /// Returns the revision after which the log is complete.
@@ -97,7 +106,7 @@ impl ChangeLog {
     pub(super) fn push(&mut self, change: Change) {
         self.bytes += change.bytes();
         self.changes.push_back(change);
-        while self.bytes > LOG_BYTES_MAX
+        while self.bytes > self.capacity
             && let Some(dropped) = self.changes.pop_front()
         {
             self.bytes -= dropped.bytes();
@@ -107,7 +116,7 @@ impl ChangeLog {
 
     /// Puts `earlier`, which must reach up to the floor, before this log.
     pub(super) fn prepend(&mut self, earlier: ChangeLog) {
-        let later = std::mem::replace(self, earlier);
+        let later = std::mem::replace(self, ChangeLog { capacity: self.capacity, ..earlier });
         later.changes.into_iter().for_each(|change| self.push(change));
     }
 }

@@ -62,6 +62,7 @@ impl Table {
             Some(entry) => self.objects.insert(Arc::clone(&key), entry.clone()),
             None => self.objects.remove(&key),
         };
+        self.log.size_for(self.objects.len());
         Change { revision, key, before, after }
     }
 
