@@ -43,9 +43,13 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Prints the report, and saves it in `dir`. `data` is the object in `report.json`.
+    /// Saves the report in `dir`, and then prints it, which may fail. `data` is the object in `report.json`.
     pub(crate) fn write(&self, mut data: Value, dir: &Path, out: &mut dyn Write) -> Result<()> {
         let notes = Flaw::explain(self.flaws.clone());
+        data["about"] = json!(self.about);
+        data["findings"] = json!(self.findings);
+        fs::write(dir.join("report.json"), format!("{data:#}\n"))?;
+        fs::write(dir.join("report.html"), self.page(&notes)?)?;
         for (heading, table) in &self.tables {
             write!(out, "\n{heading}\n{}", table.text())?;
         }
@@ -54,10 +58,6 @@ impl<'a> Report<'a> {
                 writeln!(out, "\n{}", paragraph.join("\n"))?;
             }
         }
-        data["about"] = json!(self.about);
-        data["findings"] = json!(self.findings);
-        fs::write(dir.join("report.json"), format!("{data:#}\n"))?;
-        fs::write(dir.join("report.html"), self.page(&notes)?)?;
         writeln!(out, "\nReport: {}", dir.join("report.html").display())?;
         Ok(())
     }

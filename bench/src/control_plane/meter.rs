@@ -73,6 +73,11 @@ pub(super) async fn timed(operation: impl Future<Output = Result<()>>) -> Result
     operation.await.map(|()| started.elapsed())
 }
 
+/// Returns a process's resident memory in MiB.
+pub(super) fn resident_mib(pid: u32) -> Result<f64> {
+    Ok(process::resident(pid)?.total() as f64 / 1_048_576.0)
+}
+
 /// A workload in progress.
 pub(super) struct Interval {
     workload: String,
@@ -129,8 +134,27 @@ impl Meter {
         self.verdicts.push(line);
     }
 
+    /// Records a statistic's growth since `before`, times `factor`, for each of the server's processes.
+    pub(super) fn note_growth(
+        &mut self,
+        name: &str,
+        of: fn(u32) -> Result<f64>,
+        before: &[f64],
+        factor: f64,
+    ) -> Result<()> {
+        let pairs = self.each(of)?.into_iter().zip(before);
+        let values: Vec<String> =
+            pairs.map(|(now, before)| format!("{:.2}", (now - before) * factor)).collect();
+        if !values.is_empty() {
+            let line = format!("{name}, for each of --pids: {}", values.join(", "));
+            eprintln!("{line}");
+            self.verdicts.push(line);
+        }
+        Ok(())
+    }
+
     pub(super) fn objectives_met(&self) -> bool {
-        self.verdicts.iter().all(|verdict| verdict.starts_with("PASS"))
+        !self.verdicts.iter().any(|verdict| verdict.starts_with("FAIL"))
     }
 
     /// Runs `operation` for each index below `total`, `clients` at a time.
@@ -180,7 +204,7 @@ impl Meter {
             p99_ms: percentile(&milliseconds, 0.99),
             server_cpu_ms: cpu_seconds
                 .map(|(after, before)| (after - before).max(0.0) * 1e3 / operations.max(1) as f64),
-            resident_mib: self.total(|pid| Ok(process::resident(pid)?.total() as f64 / 1_048_576.0))?,
+            resident_mib: self.total(resident_mib)?,
             errors,
             first_error,
         };
@@ -198,15 +222,19 @@ impl Meter {
         (self.measurements, self.verdicts)
     }
 
-    fn total(&self, of: fn(u32) -> Result<f64>) -> Result<Option<f64>> {
-        let mut total = 0.0;
-        for pid in &self.pids {
-            total += of(*pid).context("a process in --pids is not running")?;
+    /// Returns a statistic for each of the server's processes, together with its children.
+    pub(super) fn each(&self, of: fn(u32) -> Result<f64>) -> Result<Vec<f64>> {
+        let with_children = |pid: &u32| {
+            let own = of(*pid).context("a process in --pids is not running")?;
             // Children may start and exit during a run.
             let children = process::children(*pid)?.into_iter().filter(|child| !self.pids.contains(child));
-            total += children.filter_map(|child| of(child).ok()).sum::<f64>();
-        }
-        Ok((!self.pids.is_empty()).then_some(total))
+            Ok(own + children.filter_map(|child| of(child).ok()).sum::<f64>())
+        };
+        self.pids.iter().map(with_children).collect()
+    }
+
+    fn total(&self, of: fn(u32) -> Result<f64>) -> Result<Option<f64>> {
+        Ok(self.each(of)?.into_iter().reduce(|sum, next| sum + next))
     }
 }
 

@@ -12,7 +12,8 @@ use tokio::task::JoinSet;
 use super::client::{Client, JSON, pod_spec};
 use super::failover;
 use super::hollow_node::{Fleet, HEARTBEAT, HollowNode, RUN_KEY};
-use super::meter::{self, Interval, Meter, Outcomes};
+use super::meter::{self, Interval, Meter, Outcomes, resident_mib};
+use crate::process::cpu_seconds;
 
 const REGISTRATION_CLIENTS: usize = 16;
 const PEER_LIST_CLIENTS: usize = 4;
@@ -82,6 +83,7 @@ async fn workloads(client: &Client, control: &Client, meter: &mut Meter, plan: &
             .await?;
     }
 
+    let memory = meter.each(resident_mib)?;
     let pods = if plan.preloads {
         preload(client, meter, plan).await?
     } else {
@@ -95,6 +97,7 @@ async fn workloads(client: &Client, control: &Client, meter: &mut Meter, plan: &
     meter.stop(heartbeats, outcomes)?;
 
     steady_state(client, meter, plan, &fleet, &pods).await?;
+    meter.note_growth("KiB per pod", resident_mib, &memory, 1024.0 / pods.len() as f64)?;
     if let Some(first) = first_leader {
         let last = control.leader().await.ok().map(|leader| leader.term);
         let shown = last.map_or("unknown".to_owned(), |term| term.to_string());
@@ -119,6 +122,7 @@ async fn steady_state(
     let [mut reads, heartbeats] =
         ["get Pod, steady state", "node heartbeat, steady state"].map(Interval::in_background);
     let started = tokio::time::Instant::now();
+    let cpu = meter.each(cpu_seconds)?;
     let call = async |n: usize, rate: usize, is_write: bool| {
         // Paced by the clock and not by the responses, so that a slow server does not get less load.
         let due = started + Duration::from_secs_f64(n as f64 / rate as f64);
@@ -140,6 +144,12 @@ async fn steady_state(
         paced(&mut writes, STEADY_WRITES_PER_SECOND, true),
         paced(&mut reads, STEADY_READS_PER_SECOND, false)
     );
+    meter.note_growth(
+        "cores in the steady state",
+        cpu_seconds,
+        &cpu,
+        1.0 / started.elapsed().as_secs_f64(),
+    )?;
     let renewed = std::mem::take(&mut *fleet.heartbeats.lock());
     for (interval, outcomes) in [(writes, written), (reads, read), (heartbeats, renewed)] {
         meter.stop(interval, outcomes)?;

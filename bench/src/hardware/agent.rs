@@ -168,7 +168,7 @@ impl Agent {
             threads: Generator::default_threads(),
             duration,
         };
-        self.session.insert(Session::new(subject, Workload::kubernetes(layout), generator)).prepare()
+        self.session.insert(Session::new(subject, Workload::kubernetes(layout), generator)).prepare(None)
     }
 }
 

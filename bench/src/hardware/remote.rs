@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -85,7 +86,10 @@ impl Remote {
     /// Starts an agent on this host, for steps that measure for `window`.
     pub(super) fn local(window: Duration) -> Result<Remote> {
         let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)?[0]));
-        Remote::start("this host", address, Command::new(std::env::current_exe()?), window)
+        let mut command = Command::new(std::env::current_exe()?);
+        // The agent deletes its files when its input ends, so it has to survive a signal to the shell's job.
+        command.process_group(0);
+        Remote::start("this host", address, command, window)
     }
 
     /// Starts an agent with the shell command `ssh DESTINATION xebec …`.

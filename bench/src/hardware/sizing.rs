@@ -57,7 +57,7 @@ pub(super) fn recommend(
     };
     let writes = rate * WRITES_PER_NODE_MINUTE / OPERATIONS_PER_NODE_MINUTE;
     let bound = if load.understated().is_some() { "at least " } else { "" };
-    findings.push(format!("Sustainable rate: {bound}{writes} writes/s, with a p99 within {OBJECTIVE:?}."));
+    findings.push(format!("Sustainable rate: {bound}{rate} operations/s, {writes} of them writes, with a p99 within {OBJECTIVE:?}."));
 
     let limits = limits(machines, rate);
     let listed: Vec<String> = limits.iter().map(|(nodes, what)| format!("{nodes} by {what}")).collect();
@@ -138,8 +138,10 @@ mod tests {
     /// Returns the recommendation for `weakest` beside two large hosts.
     fn beside_large_hosts(weakest: Machine, rate: u32) -> (u64, String) {
         let machines = [("a", machine(64, 1 << 18)), ("b", weakest), ("c", machine(64, 1 << 18))];
-        let load =
-            Ladder { steps: vec![Step { rate, is_sustained: rate > 0, runs: Vec::new() }], stopped: None };
+        let load = Ladder {
+            steps: vec![Step { rate, is_sustained: rate > 0, sustained_runs: 0, runs: Vec::new() }],
+            stopped: None,
+        };
         let recommendation =
             recommend(&machines.map(|(name, machine)| (name.to_owned(), machine)), &[], &load);
         (recommendation.nodes, recommendation.findings.join("\n"))

@@ -56,13 +56,18 @@ impl Keyspace {
         &self.prefix
     }
 
+    /// Returns the size of a key with its prefix.
+    pub(crate) fn full_key_bytes(&self) -> usize {
+        self.prefix.len() + self.key_bytes
+    }
+
     /// Returns the combined size of a key and its value.
     pub(crate) fn pair_bytes(&self) -> usize {
-        self.prefix.len() + self.key_bytes + self.value_bytes
+        self.full_key_bytes() + self.value_bytes
     }
 
     pub(crate) fn key(&self, number: usize) -> Bytes {
-        let mut key = BytesMut::with_capacity(self.prefix.len() + self.key_bytes);
+        let mut key = BytesMut::with_capacity(self.full_key_bytes());
         key.put_slice(self.prefix.as_bytes());
         key.put_bytes(b'0', self.key_bytes);
         let mut rest = number;

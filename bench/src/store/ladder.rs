@@ -25,6 +25,7 @@ pub(crate) struct Step {
     pub(crate) rate: u32,
     /// Whether at least half of the runs were sustained.
     pub(crate) is_sustained: bool,
+    pub(crate) sustained_runs: usize,
     pub(crate) runs: Vec<Trial>,
 }
 
@@ -45,8 +46,8 @@ impl Step {
             cell(|run| run.achieved),
             cell(|run| run.latency.p50_ms),
             cell(|run| run.latency.p99_ms),
-            cell(|run| run.latency.max_ms),
-            if self.is_sustained { "yes" } else { "no" }.to_owned(),
+            shown(self.runs.iter().map(|run| run.latency.max_ms).fold(0.0, f64::max)),
+            format!("{} of {}", self.sustained_runs, self.runs.len()),
             self.flaw().map(|flaw| flaw.to_string()).unwrap_or_default(),
         ]
     }
@@ -63,9 +64,10 @@ pub(crate) struct Ladder {
 
 impl Ladder {
     pub(crate) fn record(&mut self, rate: u32, runs: Vec<Trial>, objective: Duration) {
-        let is_sustained = 2 * runs.iter().filter(|run| run.is_sustained(objective)).count() >= runs.len();
+        let sustained_runs = runs.iter().filter(|run| run.is_sustained(objective)).count();
+        let is_sustained = 2 * sustained_runs >= runs.len();
         let position = self.steps.partition_point(|step| step.rate < rate);
-        self.steps.insert(position, Step { rate, is_sustained, runs });
+        self.steps.insert(position, Step { rate, is_sustained, sustained_runs, runs });
     }
 
     pub(crate) fn at(&self, rate: u32) -> Option<&Step> {
@@ -111,10 +113,10 @@ impl Ladder {
         self.steps.iter().flat_map(|step| &step.runs).find_map(|run| run.first_error.as_deref())
     }
 
-    /// Returns the medians of each step.
+    /// Returns the medians of each step, and the slowest operation of all its runs.
     pub(crate) fn table(&self) -> Table {
         let mut table =
-            Table::new(&["offered/s", "achieved/s", "p50 ms", "p99 ms", "max ms", "sustained", "note"]);
+            Table::new(&["offered/s", "achieved/s", "p50 ms", "p99 ms", "max ms", "runs sustained", "note"]);
         self.steps.iter().for_each(|step| table.push(step.cells()));
         table
     }
@@ -144,6 +146,17 @@ mod tests {
             ladder.record(offered, vec![run], Duration::from_secs(1));
         }
         ladder
+    }
+
+    #[test]
+    fn a_stall_in_one_run_is_shown() {
+        let mut runs = vec![Trial::default(); 3];
+        runs[1].latency.max_ms = 2_277.0;
+        assert!(
+            Step { rate: 1, is_sustained: true, sustained_runs: 2, runs }
+                .cells()
+                .contains(&"2277".to_owned())
+        );
     }
 
     #[test]

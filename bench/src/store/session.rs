@@ -5,6 +5,7 @@
 //! - A user's store is never compacted, and its leader is never moved.
 //! - No run starts that could exceed the write budget.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -96,23 +97,33 @@ impl Session {
         }
     }
 
-    /// Writes the initial keys, and measures the idle store. Fails at the first error.
-    pub(crate) fn prepare(&mut self) -> Result<()> {
+    /// Writes the initial keys, and measures the idle store. A user's store gets at most `rate` operations a second.
+    /// Fails at the first error.
+    pub(crate) fn prepare(&mut self, rate: Option<u32>) -> Result<()> {
         let bytes =
             self.workload.initial_bytes() + IDLE_OPERATIONS as u64 * self.workload.bytes_per_operation();
         self.check_bytes(bytes).context("too little room for the initial keys")?;
         self.written_bytes += bytes;
+        let mut pace = Pace { gap: Duration::ZERO, next: Cell::new(Instant::now()) };
+        if let (Owner::User, Some(rate)) = (self.subject.owner, rate) {
+            pace.gap = Duration::from_secs(1) / rate;
+            let keys: usize = self.workload.keyspaces.iter().map(|keys| keys.len()).sum();
+            tracing::info!(keys, seconds = keys / rate as usize, "writing the initial keys at --rate");
+        }
         let prepare: LocalBoxFuture<'_, Result<Duration>> = Box::pin(async {
             let connection = self.subject.endpoints[0].connect().await?;
             for keys in &self.workload.keyspaces {
                 let operation = Operation::Fill(keys.clone(), Arc::default());
                 let numbers = 0..FILL_CLIENTS.min(self.generator.clients);
-                try_join_all(numbers.map(|n| fill(Client::new(n, connection.clone(), operation.clone()))))
-                    .await?;
+                try_join_all(
+                    numbers.map(|n| fill(Client::new(n, connection.clone(), operation.clone()), &pace)),
+                )
+                .await?;
             }
             let mut client = Client::new(0, connection, Operation::Mixed(self.workload.clone()));
             let mut seconds = Vec::new();
             for _ in 0..IDLE_OPERATIONS {
+                pace.wait().await;
                 let begun = Instant::now();
                 step(&mut client).await?;
                 seconds.push(begun.elapsed().as_secs_f64());
@@ -203,6 +214,7 @@ impl Session {
             return Ok(());
         }
         let prefix = &self.workload.layout.prefix;
+        tracing::info!(prefix, timeout = ?CLEAN_UP_TIMEOUT, "deleting the benchmark's keys");
         let begun = Instant::now();
         let mut failure = anyhow!("new keys keep appearing");
         for endpoint in
@@ -225,9 +237,30 @@ async fn step(client: &mut Client) -> Result<bool> {
     within(CALL_TIMEOUT, Box::pin(client.step())).await
 }
 
-async fn fill(mut client: Client) -> Result<()> {
-    while step(&mut client).await? {}
-    Ok(())
+/// Spaces out the operations of several clients.
+struct Pace {
+    gap: Duration,
+    next: Cell<Instant>,
+}
+
+impl Pace {
+    async fn wait(&self) {
+        let now = Instant::now();
+        let due = self.next.get().max(now);
+        self.next.set(due + self.gap);
+        if due > now {
+            tokio::time::sleep_until(due.into()).await;
+        }
+    }
+}
+
+async fn fill(mut client: Client, pace: &Pace) -> Result<()> {
+    loop {
+        pace.wait().await;
+        if !step(&mut client).await? {
+            return Ok(());
+        }
+    }
 }
 
 /// Returns the number of keys under `prefix`.

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 pub use self::flags::Store;
 use self::report::Outcome;
 use super::cluster::{Cluster, System};
+use super::open_loop::Trial;
 use super::session::{Owner, Session, Subject, disk_budget};
 use crate::{interrupt, results_dir};
 
@@ -47,6 +48,14 @@ pub fn run(flags: &Store, out: &mut dyn Write) -> Result<bool> {
         flags.members.is_none() || running.len() < sources.len(),
         "--members has no effect on a running store; add --compare-with local"
     );
+    if let [one, other] = &running[..] {
+        let is_shared =
+            one.endpoints.iter().any(|one| other.endpoints.iter().any(|other| one.url == other.url));
+        ensure!(
+            !is_shared,
+            "--compare-with names a member of --endpoints; give it the URLs of `xebec store`"
+        );
+    }
     if !running.is_empty() {
         consent::ask(&running, &prefix, flags, out)?;
     }
@@ -140,7 +149,7 @@ impl Contender {
 
 fn measure(contenders: &mut [Contender], flags: &Store) -> Result<()> {
     for contender in contenders.iter_mut() {
-        contender.session.prepare().context(contender.outcome.system)?;
+        contender.session.prepare(flags.load.rate.iter().copied().max()).context(contender.outcome.system)?;
     }
     let load = &flags.load;
     while let Some(rate) = contenders.iter().filter_map(|contender| contender.next_rate(&load.rate)).min() {
@@ -153,18 +162,25 @@ fn measure(contenders: &mut [Contender], flags: &Store) -> Result<()> {
                 Err(error) => contender.outcome.ladder.stopped = Some(format!("{error:#}")),
             }
         }
-        for run in 1..=load.runs {
-            for (contender, runs) in &mut entrants {
-                let system = contender.outcome.system;
-                tracing::info!(system, rate, run, "measuring");
-                runs.push(contender.session.run(rate).context(system)?);
-            }
-            // Neither system always runs in the wake of the other.
-            entrants.reverse();
-        }
-        for (contender, runs) in entrants {
+        let finished = alternate(&mut entrants, rate, load.runs.into());
+        for (contender, runs) in entrants.into_iter().filter(|(_, runs)| !runs.is_empty()) {
             contender.outcome.ladder.record(rate, runs, load.max_p99);
         }
+        finished?;
+    }
+    Ok(())
+}
+
+/// Adds `count` runs at `rate` to each entrant, in turn.
+fn alternate(entrants: &mut [(&mut Contender, Vec<Trial>)], rate: u32, count: usize) -> Result<()> {
+    for run in 1..=count {
+        for (contender, runs) in entrants.iter_mut() {
+            let system = contender.outcome.system;
+            tracing::info!(system, rate, run, "measuring");
+            runs.push(contender.session.run(rate).context(system)?);
+        }
+        // Neither system always runs in the wake of the other.
+        entrants.reverse();
     }
     Ok(())
 }

@@ -127,21 +127,32 @@ impl Workload {
         &self.entries[index]
     }
 
-    /// Estimates, from above, by how many bytes the initial keys enlarge a store.
+    /// Estimates, from above, by how many bytes the initial keys enlarge a store, including their deletion.
     pub(super) fn initial_bytes(&self) -> u64 {
-        self.keyspaces.iter().map(|keys| keys.len() as u64 * stored_bytes(keys)).sum()
+        self.keyspaces
+            .iter()
+            .map(|keys| keys.len() as u64 * (stored_bytes(keys.pair_bytes()) + tombstone_bytes(keys)))
+            .sum()
     }
 
     /// Estimates, from above, by how many bytes the average operation enlarges a store's history.
     pub(super) fn bytes_per_operation(&self) -> u64 {
-        let writes = self.entries.iter().filter(|entry| !matches!(entry.verb, Verb::Get | Verb::List));
-        writes.map(|entry| entry.weight * stored_bytes(&entry.keys)).sum::<u64>().div_ceil(self.total_weight)
+        let bytes = |entry: &Entry| match entry.verb {
+            Verb::Get | Verb::List => 0,
+            Verb::Create => stored_bytes(entry.keys.pair_bytes()) + tombstone_bytes(&entry.keys),
+            _ => stored_bytes(entry.keys.pair_bytes()),
+        };
+        self.entries.iter().map(|entry| entry.weight * bytes(entry)).sum::<u64>().div_ceil(self.total_weight)
     }
 }
 
 /// etcd adds up to 64 bytes to each revision, and may leave its pages half empty.
-fn stored_bytes(keys: &Keyspace) -> u64 {
-    2 * (keys.pair_bytes() as u64 + 64)
+fn stored_bytes(bytes: usize) -> u64 {
+    2 * (bytes as u64 + 64)
+}
+
+fn tombstone_bytes(keys: &Keyspace) -> u64 {
+    stored_bytes(keys.full_key_bytes())
 }
 
 #[cfg(test)]

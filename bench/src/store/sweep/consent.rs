@@ -59,7 +59,7 @@ pub(super) fn ask(stores: &[&Subject], prefix: &str, flags: &Store, out: &mut dy
         writeln!(out, "  2. {load}")?;
         writeln!(
             out,
-            "  3. Delete those keys. Up to {budget} MiB of history stay until the store is compacted."
+            "  3. Delete those keys. Their history, which is capped at {budget} MiB, stays until the store is compacted."
         )?;
     }
     if flags.running.yes {

@@ -72,14 +72,14 @@ fn compare(ours: &Ladder, peer: &Ladder) -> Vec<Comparison> {
             rows.push(row(format!("p99 ms at {}/s", step.rate), &step.p99(), &other.p99()));
         }
     }
-    rows.push(row("operations/s when saturated".to_owned(), &throughput(ours), &throughput(peer)));
+    rows.push(row("peak operations/s".to_owned(), &throughput(ours), &throughput(peer)));
     rows
 }
 
 /// Returns what each run achieved of the highest rate.
 fn throughput(ladder: &Ladder) -> Vec<Sample> {
     let Some(step) = ladder.steps.last() else { return Vec::new() };
-    let is_saturated = step.runs.iter().any(|run| !run.keeps_up());
+    let is_saturated = 2 * step.runs.iter().filter(|run| !run.keeps_up()).count() > step.runs.len();
     let sample = |run: &Trial| {
         let flaw = match run.flaw() {
             _ if !is_saturated => Some(Flaw::NotSaturated),

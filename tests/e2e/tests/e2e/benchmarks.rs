@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::{binary, run};
@@ -66,6 +66,8 @@ fn own_store() -> Result<()> {
         ("--prefix /app/used/ --yes", "already has 1 key(s)"),
         ("--prefix /other/ --yes", "permission denied"),
         ("--prefix /app/new/ --yes --value-size 500000 --max-write-mib 1", "more than 1 MiB"),
+        // These keys would fit, but not together with their tombstones.
+        ("--prefix /app/new/ --yes --key-size 40000 --mix get --max-write-mib 1", "more than 1 MiB"),
     ] {
         let error = run(&mut bench_store(&store, &format!("--user app:secret {flags}"))?)?.rejected()?;
         ensure!(error.contains(expected), "{flags}: {error}");
@@ -88,11 +90,13 @@ fn own_store() -> Result<()> {
 fn interrupted() -> Result<()> {
     let store = StoreCluster::start(1)?;
     let mut command = bench_store(&store, "--yes --mix create --rate 20 --duration 1h")?;
+    let started = Instant::now();
     let mut benchmark = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
     eventually("the run creates keys", WAIT, || {
         ensure!(keys(&store)?.len() > 30);
         Ok(())
     })?;
+    ensure!(started.elapsed() > Duration::from_secs(1), "the initial keys were written faster than --rate");
     store.ok(&["put", "/xebec-bench/foreign", "kept"])?;
     kill_process(Pid::from_child(&benchmark.0), Signal::INT)?;
     let status =
