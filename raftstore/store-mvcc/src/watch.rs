@@ -10,7 +10,7 @@
 //! range's events after revision 5. A watch whose cursor is at 6 takes 7 next. One whose cursor is at 3 first
 //! reads revisions 4 and 5 from history.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -31,8 +31,13 @@ use crate::yield_now::yield_now;
 /// read from history.
 const RING_ITEMS_MAX: usize = 128;
 
-/// Maximum number of revisions that a watch scans in history before yielding.
-const SCAN_RECORDS_MAX: usize = 1024;
+/// History is scanned in aligned blocks of this many revisions.
+const BLOCK_REVISIONS: u64 = 256;
+/// Maximum number of blocks that a watch scans before yielding.
+const SCAN_BLOCKS_MAX: usize = 4;
+/// Number of blocks without events that a group remembers: two minutes at 1,000 writes a second. Watches resume from
+/// bookmarks that are up to a minute old.
+const QUIET_BLOCKS_MAX: usize = 512;
 
 /// The registry and dispatcher of a store's watches. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -230,6 +235,9 @@ struct Group {
     id: u64,
     range: KeyRange,
     ring: Mutex<Ring>,
+    /// The latest blocks of history in which a watch has found no event. Without them, each node that resumes a watch
+    /// after a failover would scan the heartbeats of all others.
+    quiet_blocks: Mutex<BTreeSet<u64>>,
     changed: Notify,
     /// Like `changed`, but also notified of mere progress.
     progressed: Notify,
@@ -259,7 +267,14 @@ impl Ring {
 impl Group {
     fn new(id: u64, range: KeyRange, revision: Revision) -> Group {
         let ring = Ring { items: VecDeque::new(), floor: revision, progress: Revision(0), stopped: None };
-        Group { id, range, ring: Mutex::new(ring), changed: Notify::new(), progressed: Notify::new() }
+        Group {
+            id,
+            range,
+            ring: Mutex::new(ring),
+            quiet_blocks: Mutex::default(),
+            changed: Notify::new(),
+            progressed: Notify::new(),
+        }
     }
 
     fn push(&self, revision: Revision, events: Arc<[Event]>) {
@@ -271,6 +286,14 @@ impl Group {
                 ring.floor = dropped;
             }
         });
+    }
+
+    fn mark_quiet(&self, block: u64) {
+        let mut blocks = self.quiet_blocks.lock();
+        blocks.insert(block);
+        if blocks.len() > QUIET_BLOCKS_MAX {
+            blocks.pop_first();
+        }
     }
 
     fn prune_below(&self, compacted: Revision) {
@@ -289,6 +312,7 @@ impl Group {
     }
 
     fn reset(&self, revision: Revision) {
+        self.quiet_blocks.lock().clear();
         self.change(|ring| {
             ring.items.clear();
             ring.floor = revision;
@@ -388,16 +412,26 @@ impl Watcher {
             self.cursor = self.cursor.max(view.revision());
             return None;
         }
-        for (left, (revision, record)) in
-            (0..=SCAN_RECORDS_MAX).rev().zip(view.records_in(self.cursor.next()..))
-        {
-            if left == 0 {
-                return None;
+        let mut scanned = 0;
+        while let Some((first, _)) = view.records_in(self.cursor.next()..).next() {
+            let block = first.0 / BLOCK_REVISIONS;
+            let last = view.revision().min(Revision((block + 1) * BLOCK_REVISIONS - 1));
+            if !self.group.quiet_blocks.lock().contains(&block) {
+                if scanned == SCAN_BLOCKS_MAX {
+                    return None;
+                }
+                scanned += 1;
+                for (revision, record) in view.records_in(first..=last) {
+                    if record.changes.iter().any(|change| range.contains(change.key())) {
+                        return Some((revision, record.clone()));
+                    }
+                    self.cursor = revision;
+                }
+                if last.0 - first.0 + 1 == BLOCK_REVISIONS {
+                    self.group.mark_quiet(block);
+                }
             }
-            if record.changes.iter().any(|change| range.contains(change.key())) {
-                return Some((revision, record.clone()));
-            }
-            self.cursor = revision;
+            self.cursor = last;
         }
         self.cursor = self.cursor.max(view.revision());
         None

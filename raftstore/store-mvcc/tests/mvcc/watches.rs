@@ -73,6 +73,30 @@ fn check_revisions(watch: &mut Watch, expected: &[u64]) {
 }
 
 #[test]
+fn watches_share_their_scans_of_history_and_miss_no_event() {
+    let mut store = Fixture::new();
+    let events = [3000, 3071, 3328, 3900, 4200];
+    let mut open = Vec::new();
+    for revision in 2..=4500 {
+        store.put(if events.contains(&revision) { "a/x" } else { "b" });
+        if revision == 4150 {
+            // This scan starts just after one event and ends just before the next.
+            open.push(store.watch(KeyRange::prefix("a/"), Some(3901)));
+            check_revisions(&mut open[0], &[]);
+        }
+    }
+    // Empties the ring.
+    store.hub.progress();
+    store.hub.progress();
+    let from_the_start = || store.watch(KeyRange::prefix("a/"), Some(2));
+    assert!(from_the_start().next().now_or_never().is_none(), "the first scan has to yield");
+    for _ in 0..2 {
+        check_revisions(&mut from_the_start(), &events);
+    }
+    assert!(from_the_start().next().now_or_never().is_some());
+}
+
+#[test]
 fn watch_starts_at_past_current_or_future_revision() {
     let mut store = Fixture::new();
     for key in ["a", "b", "a", "b"] {
