@@ -185,7 +185,7 @@ impl Reflector {
                 None => break resource_version,
             }
         };
-        self.sink.replace(&items, parse_version(&resource_version));
+        self.sink.replace(&items, parse_version(&resource_version)).await;
         Ok(resource_version)
     }
 

@@ -72,12 +72,13 @@ impl StandbyBuffer {
     }
 
     /// Replaces the store's contents with a list taken at `resource_version`, discarding buffered events.
-    pub(super) fn replace(&self, listed: &[Box<str>], resource_version: u64) {
-        let mut state = self.state.lock();
-        // Reset the version too, so that a concurrent activation cannot advance the store ahead of the list.
-        *state = State { is_standby: state.is_standby, ..State::default() };
-        drop(state);
-        self.store.replace(listed, resource_version);
+    pub(super) async fn replace(&self, listed: &[Box<str>], resource_version: u64) {
+        {
+            let mut state = self.state.lock();
+            // Reset the version too, so that a concurrent activation cannot advance the store ahead of the list.
+            *state = State { is_standby: state.is_standby, ..State::default() };
+        }
+        self.store.replace(listed, resource_version).await;
     }
 
     /// Applies or buffers a watch event and returns the object's resourceVersion.

@@ -326,17 +326,17 @@ fn key_of(object: &Object) -> ObjectKey {
 
 impl Store {
     /// Replaces the contents with a list taken at `resource_version`.
-    pub(super) fn replace(&self, listed: &[Box<str>], resource_version: u64) {
+    pub(super) async fn replace(&self, listed: &[Box<str>], resource_version: u64) {
         match self.form {
-            Form::Decoded => self.replace_in_batches(listed, usize::MAX),
+            Form::Decoded => self.replace_in_batches(listed, usize::MAX).await,
             // Readers may see a mix of both lists, as in client-go, but never all objects are decoded at once.
-            Form::Encoded => self.replace_in_batches(listed, 1),
+            Form::Encoded => self.replace_in_batches(listed, 1).await,
             Form::Discarded => {}
         }
         self.synced_version.send_replace(resource_version);
     }
 
-    fn replace_in_batches(&self, listed: &[Box<str>], batch_size: usize) {
+    async fn replace_in_batches(&self, listed: &[Box<str>], batch_size: usize) {
         let mut absent: BTreeSet<Arc<ObjectKey>> = self.objects.read().by_key.keys().cloned().collect();
         let mut batch = Vec::new();
         let mut push = |change| {
@@ -346,6 +346,8 @@ impl Store {
             }
         };
         for object in listed {
+            // A large list takes longer than the controller process may go without a heartbeat.
+            tokio::task::coop::consume_budget().await;
             match self.read(object) {
                 Ok(new) => {
                     let key = key_of(&new.0);
