@@ -53,6 +53,8 @@ struct Usage {
     cpu_seconds: f64,
     written_bytes: u64,
     resident_bytes: u64,
+    /// The part of that which is not pages of the binary or of other files.
+    anonymous_bytes: u64,
 }
 
 impl Component {
@@ -64,7 +66,9 @@ impl Component {
         for &pid in &self.pids {
             usage.cpu_seconds += process::cpu_seconds(pid).with_context(failed)?;
             usage.written_bytes += process::written_bytes(pid).with_context(failed)?;
-            usage.resident_bytes += process::resident(pid).with_context(failed)?.total();
+            let resident = process::resident(pid).with_context(failed)?;
+            usage.resident_bytes += resident.total();
+            usage.anonymous_bytes += resident.anonymous;
         }
         Ok(usage)
     }
@@ -108,6 +112,11 @@ fn measure_idle(components: &[Component], duration: Duration) -> Result<Vec<Figu
             after.written_bytes.saturating_sub(before.written_bytes) as f64 / seconds * SECONDS_PER_DAY;
         let memory = Figure::plain(format!("{name}, idle RSS"), after.resident_bytes as f64 / MIB, UNIT);
         figures.push(Figure { bound: component.budget_mib, ..memory });
+        figures.push(Figure::plain(
+            format!("{name}, anonymous part"),
+            after.anonymous_bytes as f64 / MIB,
+            UNIT,
+        ));
         figures.push(Figure::plain(format!("{name}, idle CPU"), cores * 100.0, "% of a core"));
         figures.push(Figure::plain(format!("{name}, idle disk writes"), daily_bytes / 1e6, "MB/day"));
     }
