@@ -10,7 +10,9 @@ use store_election::{Timer, Voter};
 const PIPELINE_DISTANCE_MIN: Duration = Duration::from_millis(10);
 /// Rounds per round trip in a pipeline. A write waits for at most this fraction of one before it is sent.
 const ROUNDS_PER_TRIP: u32 = 24;
-/// Maximum number of rounds, and of appends to one follower, in flight.
+/// The least time between two rounds. A follower syncs each append before the next, so closer ones would queue there.
+const SPACING_MIN: Duration = Duration::from_millis(2);
+/// Maximum number of appends to one follower in flight.
 pub(crate) const PIPELINE_DEPTH: usize = 48;
 
 /// The election state. Neither lock is held across an await, or while the other is taken.
@@ -24,6 +26,13 @@ impl Election {
     /// Returns the time between two overlapping rounds of replication, or `None` if a quorum is too near for that.
     pub(crate) fn pipeline_spacing(&self) -> Option<Duration> {
         let distance = self.timer.lock().distance();
-        (distance >= PIPELINE_DISTANCE_MIN).then(|| distance / ROUNDS_PER_TRIP)
+        (distance >= PIPELINE_DISTANCE_MIN).then(|| SPACING_MIN.max(distance / ROUNDS_PER_TRIP))
+    }
+
+    /// Returns how many rounds may be in flight: enough to fill the link. Further writes had better wait in one batch
+    /// here than in many at a follower.
+    pub(crate) fn rounds_max(&self) -> usize {
+        let Some(spacing) = self.pipeline_spacing() else { return 1 };
+        1 + (self.timer.lock().distance().as_micros() / spacing.as_micros()) as usize
     }
 }

@@ -21,7 +21,6 @@ use store_probes::Probe;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::deadline::Deadline;
-use crate::election::PIPELINE_DEPTH;
 use crate::encoding::envelope::{BATCH_PROPOSALS_MAX, LENGTH_BYTES, PROPOSAL_TARGET};
 use crate::encoding::raft_types::Proposal;
 use crate::encoding::raft_values::log_index;
@@ -133,11 +132,10 @@ impl<E: Env> Batcher<E> {
                     }
                 }
             });
-            let spacing = self.state.election.pipeline_spacing();
-            if let Some(spacing) = spacing {
+            if let Some(spacing) = self.state.election.pipeline_spacing() {
                 while_completing(&mut rounds, E::Runtime::sleep(spacing)).await;
             }
-            while rounds.len() >= spacing.map_or(1, |_| PIPELINE_DEPTH) {
+            while rounds.len() >= self.state.election.rounds_max() {
                 rounds.next().await;
             }
         }
