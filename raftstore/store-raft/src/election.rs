@@ -10,9 +10,10 @@ use store_election::{Timer, Voter};
 const PIPELINE_DISTANCE_MIN: Duration = Duration::from_millis(10);
 /// Rounds per round trip in a pipeline. A write waits for at most this fraction of one before it is sent.
 const ROUNDS_PER_TRIP: u32 = 24;
-/// The least time between two rounds. A follower syncs each append before the next, so closer ones would queue there.
+/// The least time between two rounds. A follower works off a queue of appends at about this pace, so with closer
+/// rounds one that has formed would never drain.
 const SPACING_MIN: Duration = Duration::from_millis(2);
-/// Maximum number of appends to one follower in flight.
+/// Maximum number of rounds, and of appends to one follower, in flight.
 pub(crate) const PIPELINE_DEPTH: usize = 48;
 
 /// The election state. Neither lock is held across an await, or while the other is taken.
@@ -29,10 +30,11 @@ impl Election {
         (distance >= PIPELINE_DISTANCE_MIN).then(|| SPACING_MIN.max(distance / ROUNDS_PER_TRIP))
     }
 
-    /// Returns how many rounds may be in flight: enough to fill the link. Further writes had better wait in one batch
-    /// here than in many at a follower.
+    /// Returns how many rounds may be in flight: those of two round trips, since the estimate of one is low. Further
+    /// writes had better wait in one batch here than in many at a follower.
     pub(crate) fn rounds_max(&self) -> usize {
         let Some(spacing) = self.pipeline_spacing() else { return 1 };
-        1 + (self.timer.lock().distance().as_micros() / spacing.as_micros()) as usize
+        let per_trip = self.timer.lock().distance().as_micros() / spacing.as_micros();
+        (2 * per_trip as usize).clamp(1, PIPELINE_DEPTH)
     }
 }
