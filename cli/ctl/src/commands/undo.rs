@@ -3,7 +3,7 @@
 //! The old versions are written as new requests of the caller, so authorization, admission and quota apply, and an undo
 //! can itself be undone.
 //!
-//! - [`select`] and [`history`] read.
+//! - [`select`], [`history`] and [`survey`] read.
 //! - [`replay`] and [`plan`] decide, and are pure. What they know about kinds is in [`restorable`] and [`volumes`].
 //! - [`execute`] writes, and [`report`] prints.
 
@@ -16,6 +16,8 @@ mod report;
 mod restorable;
 mod scope;
 mod select;
+mod step;
+mod survey;
 mod volumes;
 
 use std::process::ExitCode;
@@ -24,19 +26,27 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use self::plan::{Plan, Skip, Step};
+use self::plan::Plan;
 use self::report::Subject;
+pub(super) use self::restorable::{is_irreplaceable, may_own_data};
 use self::select::{Selected, UndoSelection};
+use self::step::{Action, Step};
+pub(super) use self::volumes::is_storage;
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::PointInTime;
 use crate::printers::Report;
 use crate::session::Session;
 use crate::{shell, terminal};
 
+/// The exit code of an undo that does all it can, while the data of a volume or a Secret does not return.
+const DATA_MISSING: u8 = 3;
+
 /// Return objects, a namespace, or everything that someone changed to an earlier state, after a preview.
 ///
 /// Deleted objects are created again, with new UIDs, and new ones are deleted. In a set, what someone else has changed
 /// since is skipped. To resume an interrupted undo, run it again.
+///
+/// The exit code is 1 if the undo is incomplete, and 3 if the data of a volume or a Secret cannot return.
 #[derive(Args, Clone, Debug)]
 pub struct Undo {
     #[command(flatten)]
@@ -60,7 +70,8 @@ impl Undo {
         let session = Session::open(&self.connection).await?;
         let api = &session.api;
         let Selected { subject, timelines, at, is_partial } = Box::pin(self.selection.read(&session)).await?;
-        let mut plan = plan::plan(&timelines, &history::volumes(api, &timelines).await?);
+        let facts = Box::pin(survey::facts(api, &timelines, self.selection.force)).await?;
+        let mut plan = plan::plan(&timelines, &facts);
         execute::note_rejections(api, &mut plan.steps).await;
         if self.is_text() {
             report::preview(&subject, &plan, at)?;
@@ -78,14 +89,24 @@ impl Undo {
         if !self.is_text() {
             let diff: String = plan.steps.iter().map(Step::diff).collect();
             let skipped = plan.skipped.len() + plan.derived;
-            self.output.print(
-                &json!({"to": at.to_string(), "diff": diff, "objects": objects, "skipped": skipped, "reverse": reverse}),
-            )?;
+            self.output.print(&json!({
+                "to": at.to_string(), "cannotReturn": report::losses(&plan), "diff": diff, "objects": objects,
+                "skipped": skipped, "reverse": reverse,
+            }))?;
         } else if let Some(command) = reverse {
             terminal::line(format_args!("To take this back: {command}"))?;
         }
+        ensure!(
+            !plan.skipped.iter().any(Step::is_blocked),
+            "the undo is incomplete; the preview says what to do"
+        );
+        let losses: Vec<String> = plan.losses().map(|(step, _)| subject.title(step)).collect();
+        if !losses.is_empty() && !session.has_failed() {
+            terminal::warn(&format!("this undo does not bring back the data of {}", losses.join(", ")));
+            return Ok(ExitCode::from(DATA_MISSING));
+        }
         if !self.dry_run {
-            check_complete(&plan, is_partial)?;
+            check_effective(&plan, is_partial)?;
         }
         Ok(session.exit_code())
     }
@@ -126,7 +147,8 @@ impl Undo {
                 objects.push(report::entry(step, "failed"));
                 return Ok(());
             }
-            has_written = true;
+            // No undo takes back a reclaim policy of `Retain` or an owner reference.
+            has_written |= !matches!(step.action, Action::Retain | Action::Adopt);
             objects.push(report::entry(step, report::outcome(step)));
             if self.is_text() {
                 terminal::write(terminal::highlight(&format!("{title} {}\n", report::outcome(step))))?;
@@ -148,10 +170,8 @@ impl Undo {
     }
 }
 
-/// Fails if the plan leaves the user with more to do, or achieves nothing of what was asked.
-fn check_complete(plan: &Plan, is_partial: bool) -> Result<()> {
-    let is_blocked = plan.skipped.iter().any(|step| step.skip.as_ref().is_some_and(Skip::is_failure));
-    ensure!(!is_blocked, "the undo is incomplete; see the skipped objects");
+/// Fails if the plan achieves nothing of what was asked.
+fn check_effective(plan: &Plan, is_partial: bool) -> Result<()> {
     if plan.steps.is_empty() {
         ensure!(
             plan.skipped.is_empty() && !is_partial,

@@ -1,6 +1,8 @@
 //! `xebec undo` for each kind of set. kubectl makes the mistake, and reads the whole namespace before it and after the
 //! undo. One master without workers serves all scenarios.
 
+mod data;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -20,6 +22,16 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "undo::one_field_manager", run: one_field_manager },
     Scenario { name: "undo::definition_with_objects", run: definition_with_objects },
     Scenario { name: "undo::interrupted_namespace_with_volume", run: interrupted_namespace_with_volume },
+    Scenario { name: "undo::claim_in_use", run: data::claim_in_use },
+    Scenario {
+        name: "undo::deletion_that_has_not_reached_the_claim",
+        run: data::deletion_that_has_not_reached_the_claim,
+    },
+    Scenario { name: "undo::owner_with_data", run: data::owner_with_data },
+    Scenario { name: "undo::owner_for_a_tenant", run: data::owner_for_a_tenant },
+    Scenario { name: "undo::volume_that_cannot_return", run: data::volume_that_cannot_return },
+    Scenario { name: "undo::stateful_set_that_deletes_claims", run: data::stateful_set_that_deletes_claims },
+    Scenario { name: "undo::recreated_object", run: data::recreated_object },
     Scenario { name: "undo::after_a_restart", run: after_a_restart },
 ];
 

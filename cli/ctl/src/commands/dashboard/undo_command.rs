@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::query::clip;
 use crate::api::{items, remove, text};
+use crate::commands::undo::{is_irreplaceable, is_storage, may_own_data};
 use crate::kubeconfig::KubeconfigArgs;
 use crate::printers::{diff, title};
 use crate::shell::quote;
@@ -43,7 +44,11 @@ impl UndoCommands {
     /// to return to; without it, `xebec undo` finds the state before the deletion.
     pub(super) fn of_change(&self, before: &Value, after: &Value, to: Option<u64>) -> Undo {
         let object = if before.is_null() { after } else { before };
-        if let Some(owner) = items(&object["metadata"]["ownerReferences"]).first() {
+        // The owner's controller would bring back neither the data of a claim nor the password in a Secret.
+        let loses_data = is_irreplaceable(before) && (after.is_null() || is_terminating(after));
+        if let Some(owner) = items(&object["metadata"]["ownerReferences"]).first()
+            && !loses_data
+        {
             return Undo::impossible(&format!("It is managed by {}; undo the change there.", title(owner)));
         }
         if diff::preview(&without_status(before), &without_status(after)).is_empty() {
@@ -56,8 +61,18 @@ impl UndoCommands {
                 "Its name has control characters, so a command would not be safe to paste.",
             );
         }
-        let (verb, note) = if before.is_null() {
+        let (verb, note) = if before.is_null() && (is_storage(after) || may_own_data(after)) {
+            (
+                "undo",
+                "This change created the object. The command deletes it after a preview, unless that may destroy data.",
+            )
+        } else if before.is_null() {
             ("delete", "This change created the object. The command deletes it, without a preview.")
+        } else if is_storage(before) && is_terminating(after) {
+            (
+                "undo",
+                "Run this before you stop any pod: the data survives only if the volume's reclaim policy is Retain.",
+            )
         } else {
             ("undo", "Restores the state before this change, after a preview.")
         };
@@ -67,12 +82,12 @@ impl UndoCommands {
             words.extend(["-n".to_owned(), namespace.to_owned()]);
         }
         if let Some(revision) = to
-            && !before.is_null()
+            && verb == "undo"
         {
             words.push(format!("--to={revision}"));
             // These stand for their contents too, whose later changes must survive the undo of a mere edit.
             let has_contents = matches!(text(&object["kind"]), "Namespace" | "CustomResourceDefinition");
-            if has_contents && !after.is_null() && !is_terminating(after) {
+            if before.is_null() || (has_contents && !after.is_null() && !is_terminating(after)) {
                 words.push(format!("--until={}", revision + 1));
             }
         }
@@ -124,6 +139,16 @@ mod tests {
         let after = json!({"kind": "Namespace", "metadata": {"name": "shop", "labels": {"a": "b"}}});
         assert_eq!(command(&before, &after).as_deref(), Some("xebec undo namespace/shop --to=7 --until=8"));
         assert_eq!(command(&before, &Value::Null).as_deref(), Some("xebec undo namespace/shop --to=7"));
+    }
+
+    #[test]
+    fn claim_is_never_deleted_without_a_preview_or_left_to_its_owner() {
+        let mut claim =
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a"}});
+        let undo = "xebec undo persistentvolumeclaim/a --to=7";
+        assert_eq!(command(&Value::Null, &claim), Some(format!("{undo} --until=8")));
+        claim["metadata"]["ownerReferences"] = json!([{"kind": "Database", "name": "a"}]);
+        assert_eq!(command(&claim, &Value::Null).as_deref(), Some(undo));
     }
 
     #[test]

@@ -8,6 +8,8 @@ use crate::discovery::Resource;
 use crate::feed;
 use crate::selection::Target;
 
+pub(super) const CLAIMS: &str = "persistentvolumeclaims";
+pub(super) const SECRETS: &str = "secrets";
 const DEFINITION_GROUP: &str = "apiextensions.k8s.io";
 const DEFINITIONS: &str = "customresourcedefinitions";
 
@@ -43,7 +45,11 @@ impl Key {
     }
 
     pub(super) fn is_claim(&self) -> bool {
-        self.group.is_empty() && self.plural == "persistentvolumeclaims"
+        self.group.is_empty() && self.plural == CLAIMS
+    }
+
+    pub(super) fn is_volume(&self) -> bool {
+        self.group.is_empty() && self.plural == "persistentvolumes"
     }
 
     /// Returns whether this is a Namespace or a CRD, which takes its objects with it when it is deleted.

@@ -1,21 +1,22 @@
 //! Reads what an undo is planned from: the change feed for a set, or the versions of one object.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
 use apimachinery::object;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::change::{Change, Key, is_deletion};
-use super::replay::{Replay, Timeline, Timelines};
+use super::replay::{Replay, Timelines};
 use super::restorable;
 use super::scope::{Pattern, Scope};
-use super::volumes::{self, Volumes};
+use super::survey;
 use crate::api::{Api, items, text};
 use crate::error::{found, status};
 use crate::feed;
 use crate::point_in_time::PointInTime;
 use crate::selection::Target;
+use crate::session::Session;
 use crate::terminal::{self, Progress};
 
 /// The revision of an empty store.
@@ -41,7 +42,13 @@ pub(super) async fn resolve(api: &Api, at: PointInTime) -> Result<u64> {
 }
 
 /// Passes each entry of the feed after the start of `scope` to `visit`. A start of 0 takes whatever is retained.
-async fn scan(api: &Api, scope: &Scope, extra: &[(&str, &str)], mut visit: impl FnMut(&Value)) -> Result<()> {
+/// Returns the revision at which the feed has ended.
+async fn scan(
+    api: &Api,
+    scope: &Scope,
+    extra: &[(&str, &str)],
+    mut visit: impl FnMut(&Value),
+) -> Result<u64> {
     let mut query =
         vec![("namespace", scope.namespace()), ("clusterScoped", "true"), ("includeDeleted", "true")];
     query.extend(extra);
@@ -59,7 +66,7 @@ async fn scan(api: &Api, scope: &Scope, extra: &[(&str, &str)], mut visit: impl 
         }
         items(&page["changes"]).iter().for_each(&mut visit);
         if page["more"] != true {
-            return Ok(());
+            return Ok(text(&page["revision"]).parse()?);
         }
         text(&page["revision"]).clone_into(&mut since);
         progress.show(&format!("reading revision {since}"));
@@ -67,16 +74,22 @@ async fn scan(api: &Api, scope: &Scope, extra: &[(&str, &str)], mut visit: impl 
 }
 
 /// Reads the timelines of a set.
-pub(super) async fn of_set(api: &Api, scope: &Scope) -> Result<Timelines> {
-    let mut replay = Replay::new(scope);
+pub(super) async fn of_set(session: &Session, scope: &Scope) -> Result<Timelines> {
+    let (mut timelines, revision) = replay(&session.api, scope, Replay::new(scope)).await?;
+    survey::add_doomed(session, &mut timelines, revision).await?;
+    Ok(timelines)
+}
+
+/// Replays the feed, and returns the timelines with the revision at which they end.
+async fn replay(api: &Api, scope: &Scope, mut replay: Replay<'_>) -> Result<(Timelines, u64)> {
     let mut has_objects = true;
-    scan(api, scope, &[("objects", "true")], |entry| {
+    let revision = scan(api, scope, &[("objects", "true")], |entry| {
         has_objects &= entry.get("after").is_some();
         replay.apply(Change::parse(entry));
     })
     .await?;
-    ensure!(has_objects, "the server's change feed has no objects; upgrade the masters to undo a set");
-    Ok(replay.finish())
+    ensure!(has_objects, "the server's change feed has no objects; upgrade the masters");
+    Ok((replay.finish(), revision))
 }
 
 /// The request that deleted a named object.
@@ -108,35 +121,64 @@ pub(super) async fn deletions(api: &Api, scope: &Scope) -> Result<Vec<Deletion>>
     Ok(deletions.into_values().collect())
 }
 
-/// Reads the timeline of one object, whoever has changed it, and returns it with the point that it returns to.
+/// Reads the timelines of one object, whoever has changed it, and of what was deleted with it. Returns them with the
+/// point that they return to, which also becomes the start of `scope`.
 pub(super) async fn of_object(
-    api: &Api,
+    session: &Session,
     target: &Target,
     to: Option<PointInTime>,
-    is_forced: bool,
+    mut scope: Scope,
 ) -> Result<(Timelines, PointInTime)> {
+    let api = &session.api;
     let (path, title) = (target.path(), target.title());
-    let history = feed::changes(api, &path).await?;
+    let mut history = feed::changes(api, &path).await?;
     let live = found(api.get(&path).await)?.unwrap_or_default();
-    ensure!(!restorable::is_terminating(&live), "{title} is still being deleted; wait until it is gone");
-    let at = match to {
+    let mut at = match to {
         Some(at) => at,
         None => previous_state(api, target, &history, &live).await?,
     };
     let mut old = feed::version(api, &path, at).await?;
     ensure!(!old.is_null(), "{title} did not exist at {at}; `xebec history {title}` lists its revisions");
+    if to.is_some() && restorable::is_terminating(&old) {
+        // Some of its dependents may have been gone by then.
+        let end = resolve(api, at).await?;
+        history.retain(|change| feed::revision(change) <= end);
+        at = before_deletion(api, &path, &history).await?.unwrap_or(at);
+        old = feed::version(api, &path, at).await?;
+    }
+    let is_deleted = !restorable::is_present(&live) || object::uid(&live) != object::uid(&old);
+    let is_lost_otherwise = is_deleted && restorable::is_irreplaceable(&old);
     if let Some(owner) = restorable::controller(&old)
-        && !is_forced
+        && !scope.is_forced
+        && !is_lost_otherwise
     {
         bail!(
             "{title} is managed by {owner}, which would overwrite it; undo that object instead, or add --force"
         );
     }
-    warn_of_kept_metadata(&old, &live);
-    object::set_deletion_timestamp(&mut old, None);
-    let uids = BTreeSet::from([object::uid(&old).to_owned()]);
-    let timeline = Timeline { old: Some(old), live, uids, ..Timeline::default() };
-    Ok((Timelines { objects: BTreeMap::from([(Key::of(target), timeline)]), ..Timelines::default() }, at))
+    if !is_deleted {
+        warn_of_kept_metadata(&old, &live);
+    }
+
+    let mut timelines = Timelines::default();
+    let mut end = None;
+    if is_deleted || (restorable::may_own_data(&old) && old["spec"] != live["spec"]) {
+        let since = resolve(api, at).await?;
+        for pattern in &mut scope.patterns {
+            pattern.since = since;
+        }
+        let mut start = Replay::new(&scope);
+        if restorable::is_terminating(&old) {
+            start.include_deletion(&old);
+        }
+        let (replayed, revision) = replay(api, &scope, start).await?;
+        (timelines, end) = (replayed, Some(revision));
+    }
+    timelines.name_object(Key::of(target), old, live);
+    if let Some(revision) = end {
+        survey::add_doomed(session, &mut timelines, revision).await?;
+    }
+    Ok((timelines, at))
 }
 
 /// Operators write finalizers and owners, and cannot be told from users. An undo therefore leaves them as they are.
@@ -151,52 +193,53 @@ fn warn_of_kept_metadata(before: &Value, after: &Value) {
 /// Finds the state before the deletion, or before the latest request that changed what the object declares.
 async fn previous_state(api: &Api, target: &Target, history: &[Value], live: &Value) -> Result<PointInTime> {
     let (path, title) = (target.path(), target.title());
-    let version = async |revision| feed::version(api, &path, PointInTime::Revision(revision)).await;
-    for change in history.iter().rev().filter(|change| live.is_null() || feed::is_request(change)) {
-        let revision = feed::revision(change);
-        let before = match version(revision.saturating_sub(1)).await {
-            Err(error) if status(&error)["code"] == 410 => break,
-            before => before?,
-        };
-        ensure!(
-            !before.is_null(),
-            "no user has changed {title} since it was created; `xebec delete` removes it"
-        );
-        let is_found = match live {
-            Value::Null => !restorable::is_terminating(&before),
-            _ => {
-                let after = version(revision).await?;
-                let is_same = restorable::declares_the_same(&before, &after);
-                if is_same {
-                    warn_of_kept_metadata(&before, &after);
-                }
-                !is_same
+    let mut candidates = history;
+    if restorable::is_present(live) {
+        // The changes up to the latest deletion are those of another object with the same name.
+        let start = history.iter().rposition(|change| change["type"] == "DELETED").map_or(0, |at| at + 1);
+        let (earlier, own) = history.split_at(start);
+        for change in own.iter().rev().filter(|change| feed::is_request(change)) {
+            let revision = feed::revision(change);
+            let Some(before) = version_before(api, &path, change).await? else { break };
+            if before.is_null() {
+                ensure!(!earlier.is_empty(), "no user has changed {title} since it was created");
+                break;
             }
-        };
-        if is_found {
-            return Ok(PointInTime::Revision(revision - 1));
+            let after = feed::version(api, &path, PointInTime::Revision(revision)).await?;
+            if !restorable::declares_the_same(&before, &after) {
+                return Ok(PointInTime::Revision(revision - 1));
+            }
+            warn_of_kept_metadata(&before, &after);
+        }
+        candidates = earlier;
+    }
+    match before_deletion(api, &path, candidates).await? {
+        Some(at) => Ok(at),
+        None if restorable::is_terminating(live) => Ok(PointInTime::Revision(revision(api).await?)),
+        None => {
+            bail!("the retained history of {title} has nothing to undo; for an older state, restore a backup")
         }
     }
-    bail!("the retained history of {title} has nothing to undo; for an older state, restore a backup")
 }
 
-/// Reads the volumes of the claims that the undo concerns.
-pub(super) async fn volumes(api: &Api, timelines: &Timelines) -> Result<Volumes> {
-    let mut names = BTreeSet::new();
-    for timeline in timelines.objects.values() {
-        if let Some(old) = &timeline.old {
-            names.extend([volumes::name(old), volumes::name(&timeline.live)]);
+/// Finds the state before the deletion with which `history` ends. A claim in use can be terminating for longer than the
+/// history reaches; the result is then its oldest retained state.
+async fn before_deletion(api: &Api, path: &str, history: &[Value]) -> Result<Option<PointInTime>> {
+    let mut oldest = None;
+    for change in history.iter().rev() {
+        let Some(before) = version_before(api, path, change).await? else { break };
+        oldest = Some(PointInTime::Revision(feed::revision(change).saturating_sub(1)));
+        if !restorable::is_terminating(&before) {
+            break;
         }
     }
-    names.remove("");
-    let mut volumes = Volumes::new();
-    for name in names {
-        match found(api.get(&Key::volume(name).target(&json!({"apiVersion": "v1"})).path()).await) {
-            Err(error) if status(&error)["code"] == 403 => {}
-            volume => {
-                volumes.insert(name.to_owned(), volume?.unwrap_or_default());
-            }
-        }
+    Ok(oldest)
+}
+
+/// Fetches an object as it was before a change, or `None` if that version has been compacted.
+async fn version_before(api: &Api, path: &str, change: &Value) -> Result<Option<Value>> {
+    match feed::version(api, path, PointInTime::Revision(feed::revision(change).saturating_sub(1))).await {
+        Err(error) if status(&error)["code"] == 410 => Ok(None),
+        version => version.map(Some),
     }
-    Ok(volumes)
 }

@@ -1,108 +1,24 @@
 //! Turns the timelines of objects into ordered writes, and says what they cannot bring back. Everything here is pure.
 
+mod data;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use apimachinery::object;
 use serde_json::Value;
 
+pub(super) use self::data::Facts;
 use super::change::Key;
-use super::replay::{Conflict, Timeline, Timelines};
-use super::restorable::{self, is_present, is_terminating};
-use super::volumes::{self, Binding, Volumes};
-use crate::api::{items, text};
-use crate::printers::diff;
-use crate::selection::Target;
+use super::replay::{Timeline, Timelines, all_owners};
+use super::restorable::{self, is_irreplaceable, is_present, is_terminating, owners};
+use super::step::{Action, Skip, Step, Steps, is_planned};
+use super::volumes;
+use crate::api::text;
 
 /// Owners nest less deeply than this, unless their references form a cycle.
 const OWNER_DEPTH_MAX: usize = 8;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
-    Create,
-    Revert,
-    Delete,
-}
-
-/// What is done to one object.
-pub(super) struct Step {
-    pub(super) action: Action,
-    pub(super) target: Target,
-    /// The state to return to, or `null`.
-    pub(super) old: Value,
-    /// The object as previewed, or `null`.
-    pub(super) live: Value,
-    /// A released volume, which is reserved for this claim first.
-    pub(super) released_volume: Option<Value>,
-    /// What will run again, and what does not return.
-    pub(super) notes: Vec<String>,
-    /// Why the step is left out, if it is.
-    pub(super) skip: Option<Skip>,
-}
-
-impl Step {
-    pub(super) fn key(&self) -> Key {
-        Key::of(&self.target)
-    }
-
-    pub(super) fn diff(&self) -> String {
-        let restored = restorable::restored(&self.old, &self.live);
-        diff::preview(&restorable::intent(&self.live), &restorable::intent(&restored))
-    }
-}
-
-/// Why an object stays as it is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Skip {
-    Conflict(Conflict),
-    Terminating,
-    NoParent(Key),
-    StorageDeleted,
-    HoldsData,
-    EndangersData,
-    /// A new claim has the name of one whose volume was retained.
-    OtherVolume(String),
-    Contains(Key),
-}
-
-impl Skip {
-    /// Returns whether the undo is unfinished, as opposed to leaving the object alone on purpose.
-    pub(super) fn is_failure(&self) -> bool {
-        matches!(self, Skip::Terminating | Skip::NoParent(_) | Skip::OtherVolume(_))
-    }
-}
-
-impl fmt::Display for Skip {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Skip::Conflict(Conflict { what, user, revision }) => {
-                write!(f, "{what} by {user} at revision {revision}; --force overrides that")
-            }
-            Skip::Terminating => {
-                write!(f, "it is still being deleted; run the command again when it is gone")
-            }
-            Skip::NoParent(Key { plural, name, .. }) => {
-                write!(f, "{plural}/{name} has been deleted; run `xebec undo {plural}/{name}` first")
-            }
-            Skip::StorageDeleted => write!(f, "it cannot return, because its storage was deleted with it"),
-            Skip::HoldsData => {
-                write!(f, "deleting it may destroy the data in its volume; delete it yourself")
-            }
-            Skip::EndangersData => {
-                write!(f, "reverting it may destroy the data in a volume; change it yourself")
-            }
-            Skip::OtherVolume(name) => {
-                write!(f, "it is a new claim; to get the volume {name} back, delete it and undo with --force")
-            }
-            Skip::Contains(Key { plural, name, .. }) => {
-                write!(f, "deleting it would also delete {plural}/{name}; delete it yourself")
-            }
-        }
-    }
-}
 
 /// Everything that an undo does and leaves.
 pub(super) struct Plan {
@@ -115,66 +31,78 @@ pub(super) struct Plan {
     pub(super) resumes: Option<u64>,
 }
 
+impl Plan {
+    /// Returns the steps with data that this undo does not bring back, each with the explanation.
+    pub(super) fn losses(&self) -> impl Iterator<Item = (&Step, &str)> {
+        self.skipped.iter().chain(&self.steps).filter_map(|step| Some((step, step.loss.as_deref()?)))
+    }
+}
+
 /// Decides what to write.
-pub(super) fn plan(timelines: &Timelines, volumes: &Volumes) -> Plan {
-    let mut steps: BTreeMap<Key, Step> = BTreeMap::new();
+pub(super) fn plan(timelines: &Timelines, facts: &Facts) -> Plan {
+    let mut steps = Steps::new();
     let mut done = Vec::new();
     for (key, timeline) in &timelines.objects {
         let Some(old) = &timeline.old else { continue };
-        match step(key, old, timeline, volumes) {
+        match step(key, old, timeline, facts) {
             Some(step) => {
                 steps.insert(key.clone(), step);
             }
             None => done.extend(timeline.undone_at),
         }
     }
-    for (key, timeline) in &timelines.objects {
+    for key in timelines.objects.keys() {
         check_parents(key, timelines, &mut steps);
-        if key.is_claim() {
-            bind(key, timeline, volumes, &mut steps);
-        }
     }
     prevent_cascades(timelines, &mut steps);
+    check_owners(timelines, &mut steps);
+    let rescues = data::protect(timelines, facts, &mut steps);
+    // Protecting data may have kept further objects, whose namespaces and owners have to stay too.
+    prevent_cascades(timelines, &mut steps);
+    let adoptions = adoptions(timelines, &mut steps);
     let (mut steps, skipped): (Vec<Step>, Vec<Step>) =
         steps.into_values().partition(|step| step.skip.is_none());
+    steps.extend(rescues);
+    steps.extend(adoptions);
     sort(&mut steps);
     done.retain(|revision| *revision > timelines.last_mistake);
     Plan { steps, skipped, derived: timelines.derived.len(), resumes: done.into_iter().min() }
 }
 
 /// Returns the step for an object on its own, or `None` if it is as it should be.
-fn step(key: &Key, old: &Value, timeline: &Timeline, volumes: &Volumes) -> Option<Step> {
+fn step(key: &Key, old: &Value, timeline: &Timeline, facts: &Facts) -> Option<Step> {
     let live = &timeline.live;
-    let action = match (is_present(old), is_present(live)) {
+    let is_same_object = timeline.uids.contains(object::uid(live)) || restorable::is_default_account(old);
+    let has_other_volume = !volumes::name(old).is_empty() && volumes::name(old) != volumes::name(live);
+    let action = match (is_present(old), is_present(live) && !timeline.is_doomed) {
         (false, false) => return None,
-        (true, true)
-            if restorable::is_restored(old, live) && !volumes::has_replaced_retained(old, live, volumes) =>
-        {
-            return None;
-        }
-        (true, true) => Action::Revert,
+        (true, true) if has_other_volume => Action::Replace,
+        (true, true) if restorable::is_restored(old, live) => return None,
+        (true, true) if is_same_object => Action::Revert,
+        (true, true) => Action::Replace,
         (true, false) => Action::Create,
         (false, true) => Action::Delete,
     };
     let skip = match action {
-        Action::Create if volumes::is_storage_deleted(old) && live.is_null() => Some(Skip::StorageDeleted),
         _ if timeline.conflict.is_some() => timeline.conflict.clone().map(Skip::Conflict),
-        Action::Create if is_terminating(live) => Some(Skip::Terminating),
-        Action::Revert if volumes::has_replaced_retained(old, live, volumes) => {
-            Some(Skip::OtherVolume(volumes::name(old).to_owned()))
-        }
+        Action::Replace if key.is_parent() || volumes::is_storage(live) => Some(Skip::RecreatedWithContents),
+        Action::Create if is_terminating(live) || timeline.is_doomed => Some(Skip::Terminating),
+        Action::Replace if !timeline.is_creation_undone && !facts.is_forced => Some(Skip::Recreated),
+        Action::Revert if volumes::takes_from_claim(old, live) => Some(Skip::BoundSince),
         Action::Revert if volumes::endangers_data(old, live) => Some(Skip::EndangersData),
-        Action::Delete if volumes::holds_data(live, volumes) => Some(Skip::HoldsData),
+        Action::Delete if volumes::holds_data(live, &facts.volumes) => Some(Skip::HoldsData),
         _ => None,
     };
+    let mut notes = Vec::new();
+    if action == Action::Replace {
+        notes.push("another object has its name now, and is deleted first");
+        notes.extend(note(Action::Create, key, old, live));
+    }
+    notes.extend(note(action, key, old, live));
     Some(Step {
-        action,
-        target: key.target(if action == Action::Delete { live } else { old }),
-        old: old.clone(),
-        live: live.clone(),
-        released_volume: None,
-        notes: note(action, key, old, live).into_iter().map(str::to_owned).collect(),
+        notes: notes.into_iter().map(str::to_owned).collect(),
         skip,
+        ..Step::new(action, key, old, live)
     })
 }
 
@@ -185,6 +113,9 @@ fn note(action: Action, key: &Key, old: &Value, live: &Value) -> Option<&'static
         }
         (Action::Create, "batch", "cronjobs") => {
             Some("will run again on its schedule, without the missed runs")
+        }
+        (Action::Create, "", "persistentvolumes") => {
+            Some("has its data only if nobody has removed the storage by hand")
         }
         (Action::Create, "", "serviceaccounts") => Some("its earlier tokens stay invalid"),
         (Action::Create, "", "secrets") if old["type"] == restorable::TOKEN_SECRET => {
@@ -204,12 +135,8 @@ fn note(action: Action, key: &Key, old: &Value, live: &Value) -> Option<&'static
     }
 }
 
-fn is_planned(steps: &BTreeMap<Key, Step>, key: &Key, action: Action) -> bool {
-    steps.get(key).is_some_and(|step| step.action == action && step.skip.is_none())
-}
-
 /// Skips the creation of an object whose namespace or CRD stays deleted.
-fn check_parents(key: &Key, timelines: &Timelines, steps: &mut BTreeMap<Key, Step>) {
+fn check_parents(key: &Key, timelines: &Timelines, steps: &mut Steps) {
     for parent in key.parents() {
         let is_gone = timelines.objects.get(&parent).is_some_and(|parent| !is_present(&parent.live));
         if is_gone && !is_planned(steps, &parent, Action::Create) {
@@ -218,24 +145,43 @@ fn check_parents(key: &Key, timelines: &Timelines, steps: &mut BTreeMap<Key, Ste
     }
 }
 
+/// Keeps the dependents of a deleted owner, such as its password, from another object that stays under the owner's name.
+fn check_owners(timelines: &Timelines, steps: &mut Steps) {
+    let mut displaced = BTreeMap::new();
+    for (key, step) in steps.iter() {
+        if step.action == Action::Replace && step.skip.is_some() {
+            displaced.insert(object::uid(&step.old).to_owned(), key.clone());
+        }
+    }
+    for step in steps.values_mut().filter(|step| step.creates() && step.skip.is_none()) {
+        let owners = all_owners(&timelines.deleted, object::uid(&step.old));
+        if let Some(owner) = owners.iter().find_map(|uid| displaced.get(*uid)) {
+            step.skip = Some(Skip::OtherOwner(owner.clone()));
+        }
+    }
+}
+
 /// Skips the deletion of a namespace, a CRD or an owner that would take with it an object which stays.
-fn prevent_cascades(timelines: &Timelines, steps: &mut BTreeMap<Key, Step>) {
+fn prevent_cascades(timelines: &Timelines, steps: &mut Steps) {
     let by_uid: BTreeMap<&str, &Key> =
         timelines.objects.iter().map(|(key, timeline)| (object::uid(&timeline.live), key)).collect();
+    let is_removed = |steps: &Steps, key: &Key| {
+        is_planned(steps, key, Action::Delete) || is_planned(steps, key, Action::Replace)
+    };
     let mut staying: Vec<Key> = Vec::new();
     for (key, timeline) in &timelines.objects {
         let is_valuable = timeline.has_requests || timeline.has_existed || key.is_claim();
-        if is_valuable && is_present(&timeline.live) && !is_planned(steps, key, Action::Delete) {
+        if is_valuable && is_present(&timeline.live) && !is_removed(steps, key) {
             staying.push(key.clone());
         }
     }
     while let Some(key) = staying.pop() {
         let mut supports = Vec::from(key.parents());
-        for uid in timelines.all_owners(object::uid(&timelines.objects[&key].live)) {
+        for uid in all_owners(&timelines.owners, object::uid(&timelines.objects[&key].live)) {
             supports.extend(by_uid.get(uid).copied().cloned());
         }
         for support in supports {
-            if is_planned(steps, &support, Action::Delete) {
+            if is_removed(steps, &support) {
                 steps.entry(support.clone()).and_modify(|step| step.skip = Some(Skip::Contains(key.clone())));
                 staying.push(support);
             }
@@ -243,40 +189,68 @@ fn prevent_cascades(timelines: &Timelines, steps: &mut BTreeMap<Key, Step>) {
     }
 }
 
-/// Gives a claim that is created again its old volume, or says why not.
-fn bind(key: &Key, timeline: &Timeline, volumes: &Volumes, steps: &mut BTreeMap<Key, Step>) {
-    let name = timeline.old.as_ref().map_or("", volumes::name);
-    if name.is_empty() || !is_planned(steps, key, Action::Create) {
-        return;
-    }
-    let returns = is_planned(steps, &Key::volume(name), Action::Create);
-    let step = steps.get_mut(key).expect("invariant: the claim is planned");
-    let binding = if returns { Binding::Free } else { volumes::binding(&step.old, &timeline.uids, volumes) };
-    match binding {
-        Binding::Free => {}
-        Binding::Released(volume) => step.released_volume = Some(volume.clone()),
-        Binding::Lost(reason) => {
-            restorable::forget_volume(&mut step.old);
-            step.notes.push(format!("gets a new, empty volume; its data cannot return: {name} {reason}"));
-            return;
-        }
-    }
-    step.notes.push(format!("is bound to its retained volume {name} again"));
+/// A claim or a Secret returns before its owner, whose controller would create an empty claim or a new password. A
+/// namespace does too, because it may contain them.
+fn precedes_owners(key: &Key, old: &Value) -> bool {
+    is_irreplaceable(old) || key.is_namespace()
 }
 
-/// Deletions come first: they free ports and quota, and remove webhooks and policies that would reject the rest. Only
+/// Returns the steps that give objects back to owners which are created after them, in this run or since an earlier one.
+fn adoptions(timelines: &Timelines, steps: &mut Steps) -> Vec<Step> {
+    let mut by_old_uid = BTreeMap::new();
+    for (key, timeline) in &timelines.objects {
+        by_old_uid.extend(timeline.uids.iter().map(|uid| (uid.as_str(), key)));
+    }
+    let is_created =
+        |steps: &Steps, key: &Key| steps.get(key).is_some_and(|step| step.creates() && step.skip.is_none());
+    let mut adoptions = Vec::new();
+    for (key, timeline) in &timelines.objects {
+        let Some(old) = &timeline.old else { continue };
+        let is_early = is_created(steps, key) && precedes_owners(key, old);
+        let is_orphan = timeline.is_copy() && owners(&timeline.live).is_empty();
+        let mut needs = Vec::new();
+        for owner in owners(old) {
+            let uid = text(&owner["uid"]);
+            if let Some(&owner) = by_old_uid.get(uid) {
+                if is_created(steps, owner) || (is_orphan && timelines.objects[owner].is_copy()) {
+                    needs.push(owner.clone());
+                }
+            } else if timelines.deleted.contains_key(uid)
+                && let Some(step) = steps.get_mut(key)
+                && step.creates()
+            {
+                let owner = crate::printers::title(owner);
+                step.notes
+                    .push(format!("its owner {owner} is left to a controller, which has to adopt it again"));
+            }
+        }
+        if !needs.is_empty() && (is_early || is_orphan) {
+            needs.push(key.clone());
+            adoptions.push(Step { needs, ..Step::new(Action::Adopt, key, old, &timeline.live) });
+        }
+    }
+    adoptions
+}
+
+/// Saving a volume is the most urgent step.
+///
+/// Deletions come next: they free ports and quota, and remove webhooks and policies that would reject the rest. Only
 /// roles, their bindings and what contains them go last, because the caller may depend on them.
 fn sort(steps: &mut [Step]) {
     let depths = owner_depths(steps);
     steps.sort_by_cached_key(|step| {
         let resource = &step.target.resource;
-        if step.action != Action::Delete {
-            // A claim must precede the StatefulSet that owns it, which would create an empty one.
-            let depth = if step.key().is_claim() { 0 } else { depths[object::uid(&step.old)] };
-            return (1, depth, restorable::order(resource, &step.old));
-        }
         let is_last = resource.group == "rbac.authorization.k8s.io" || step.key().is_parent();
-        (if is_last { 2 } else { 0 }, 0, u8::MAX - restorable::order(resource, &step.live))
+        match step.action {
+            Action::Retain => (0, 0, 0),
+            Action::Delete => {
+                (if is_last { 3 } else { 1 }, 0, u8::MAX - restorable::order(resource, &step.live))
+            }
+            _ if step.creates() && precedes_owners(&step.key(), &step.old) => {
+                (2, 0, restorable::order(resource, &step.old))
+            }
+            _ => (2, depths[object::uid(&step.old)], restorable::order(resource, &step.old)),
+        }
     });
 }
 
@@ -287,9 +261,7 @@ fn owner_depths(steps: &[Step]) -> BTreeMap<String, usize> {
     for depth in 0..OWNER_DEPTH_MAX {
         let uids: BTreeSet<&str> = generation.iter().map(|old| object::uid(old)).collect();
         depths.extend(uids.iter().map(|uid| ((*uid).to_owned(), depth)));
-        generation.retain(|old| {
-            items(&old["metadata"]["ownerReferences"]).iter().any(|owner| uids.contains(text(&owner["uid"])))
-        });
+        generation.retain(|old| owners(old).iter().any(|owner| uids.contains(text(&owner["uid"]))));
     }
     depths
 }

@@ -3,7 +3,8 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::plan::{Action, Plan, Step};
+use super::plan::Plan;
+use super::step::{Action, Step};
 use crate::point_in_time::PointInTime;
 use crate::printers::diff;
 use crate::selection::Target;
@@ -24,27 +25,36 @@ impl Subject {
     /// Returns the display name of an object, with its namespace unless that goes without saying.
     pub(super) fn title(&self, step: &Step) -> String {
         let target = &step.target;
-        match self {
-            Subject::Set { namespace, .. } if namespace.is_empty() && target.resource.namespaced => {
-                format!("{} -n {}", target.title(), target.namespace)
-            }
-            _ => target.title(),
+        let namespace = match self {
+            Subject::Object(named) => &named.namespace,
+            Subject::Set { namespace, .. } => namespace,
+        };
+        if namespace.is_empty() && target.resource.namespaced {
+            return format!("{} -n {}", target.title(), target.namespace);
         }
+        target.title()
     }
 }
 
 pub(super) fn preview(subject: &Subject, plan: &Plan, at: PointInTime) -> Result<()> {
     let at = if let PointInTime::Time(time) = at { format!("{time:.3}") } else { format!("revision {at}") };
-    match (subject, plan.steps.first()) {
-        (_, None) if !plan.skipped.is_empty() => {}
-        (Subject::Object(target), None) => terminal::line(format_args!("{} unchanged", target.title()))?,
-        (Subject::Set { .. }, None) => terminal::line(format_args!("Nothing to undo since {at}."))?,
-        (Subject::Object(target), Some(step)) => {
+    for (step, loss) in plan.losses() {
+        let heading = if step.is_blocked() { "Cannot return yet" } else { "Cannot return" };
+        terminal::line(format_args!("{heading}: {}: {loss}", subject.title(step)))?;
+    }
+    match (subject, &plan.steps[..]) {
+        (_, []) if !plan.skipped.is_empty() => {}
+        (Subject::Object(target), []) => terminal::line(format_args!("{} unchanged", target.title()))?,
+        (Subject::Set { .. }, []) => terminal::line(format_args!("Nothing to undo since {at}."))?,
+        (Subject::Object(target), [step])
+            if step.target.title() == target.title()
+                && matches!(step.action, Action::Create | Action::Revert) =>
+        {
             let verb = if step.action == Action::Create { "Re-create" } else { "Revert" };
             terminal::line(format_args!("{verb} {} as of {at}:", target.title()))?;
             terminal::write(diff::colored(&step.diff()))?;
         }
-        (Subject::Set { .. }, Some(_)) => {
+        _ => {
             terminal::line(format_args!("Undo the changes since {at}, in this order:"))?;
             for step in &plan.steps {
                 let title = subject.title(step);
@@ -52,6 +62,9 @@ pub(super) fn preview(subject: &Subject, plan: &Plan, at: PointInTime) -> Result
                     Action::Create => format!("+ create {title}"),
                     Action::Delete => format!("- delete {title}"),
                     Action::Revert => format!("~ revert {title}\n{}", step.diff()),
+                    Action::Replace => format!("~ replace {title}\n{}", step.diff()),
+                    Action::Retain => format!("~ set the reclaim policy of {title} to Retain"),
+                    Action::Adopt => format!("~ give {title} back to its owner"),
                 }))?;
             }
         }
@@ -62,7 +75,9 @@ pub(super) fn preview(subject: &Subject, plan: &Plan, at: PointInTime) -> Result
         }
     }
     for step in &plan.skipped {
-        if let Some(reason) = &step.skip {
+        if let Some(reason) = &step.skip
+            && step.loss.is_none()
+        {
             terminal::line(format_args!("Skipped: {}: {reason}", subject.title(step)))?;
         }
     }
@@ -78,6 +93,9 @@ pub(super) fn outcome(step: &Step) -> &'static str {
         Action::Create => "created",
         Action::Revert => "reverted",
         Action::Delete => "deleted",
+        Action::Replace => "replaced",
+        Action::Retain => "retained",
+        Action::Adopt => "adopted",
     }
 }
 
@@ -87,13 +105,22 @@ pub(super) fn entry(step: &Step, outcome: &str) -> Value {
         Action::Create => "create",
         Action::Revert => "revert",
         Action::Delete => "delete",
+        Action::Replace => "replace",
+        Action::Retain => "retain",
+        Action::Adopt => "adopt",
     };
     let mut entry = json!({"object": step.target.title(), "namespace": step.target.namespace, "action": action, "outcome": outcome});
     match &step.skip {
-        Some(reason) => entry["reason"] = reason.to_string().into(),
+        Some(reason) => entry["reason"] = step.loss.clone().unwrap_or_else(|| reason.to_string()).into(),
         None => entry["notes"] = json!(step.notes),
     }
     entry
+}
+
+/// Describes the data that does not return, for `--output`.
+pub(super) fn losses(plan: &Plan) -> Vec<Value> {
+    let describe = |(step, loss): (&Step, &str)| json!({"object": step.target.title(), "namespace": step.target.namespace, "reason": loss});
+    plan.losses().map(describe).collect()
 }
 
 /// Returns the command that takes back what `caller` has undone after `since` and up to `until`.

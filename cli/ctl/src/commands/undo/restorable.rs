@@ -49,12 +49,47 @@ fn type_of(object: &Value) -> (&str, &str) {
     (object::api_version(object), object::kind(object))
 }
 
+pub(super) fn owners(object: &Value) -> &[Value] {
+    items(&object["metadata"]["ownerReferences"])
+}
+
+pub(super) fn owner_uids(object: &Value) -> Vec<String> {
+    owners(object).iter().map(|owner| text(&owner["uid"]).to_owned()).collect()
+}
+
+/// Returns whether a controller could create the object again only without its contents: a claim without its data, or
+/// a Secret with another password. Tokens, and what lives only as long as one pod, do not count.
+pub(in crate::commands) fn is_irreplaceable(object: &Value) -> bool {
+    let pod = owners(object).iter().find(|owner| is_core(owner, "Pod"));
+    match type_of(object) {
+        // A StatefulSet that scales down hands the claim TEMPLATE-POD to its pod. A pod's scratch claim is POD-VOLUME.
+        ("v1", "PersistentVolumeClaim") => {
+            pod.is_none_or(|pod| object::name(object).ends_with(&format!("-{}", text(&pod["name"]))))
+        }
+        ("v1", "Secret") => pod.is_none() && object["type"] != TOKEN_SECRET,
+        _ => false,
+    }
+}
+
+/// Returns whether claims or Secrets commonly go with an object of this kind: a namespace, a StatefulSet, a CRD or a
+/// custom resource.
+pub(in crate::commands) fn may_own_data(object: &Value) -> bool {
+    let (group, _) = object::api_version(object).split_once('/').unwrap_or_default();
+    let is_custom = group.contains('.') && !group.ends_with(".k8s.io");
+    is_custom || matches!(object::kind(object), "Namespace" | "StatefulSet" | "CustomResourceDefinition")
+}
+
+/// Returns whether this is the ServiceAccount that a controller creates whenever a namespace lacks it. An undo cannot
+/// create it first, so this is the one object that is restored into its successor.
+pub(super) fn is_default_account(object: &Value) -> bool {
+    is_core(object, "ServiceAccount") && object::name(object) == "default"
+}
+
 /// Returns the display name of the owner that would create the object again. A claim has none unless it is a pod's
 /// scratch space: its controller would create it without the data.
 pub(super) fn controller(object: &Value) -> Option<String> {
-    let owner =
-        items(&object["metadata"]["ownerReferences"]).iter().find(|owner| owner["controller"] == true)?;
-    if is_core(object, "PersistentVolumeClaim") && !is_core(owner, "Pod") {
+    let owner = owners(object).iter().find(|owner| owner["controller"] == true)?;
+    if is_core(object, "PersistentVolumeClaim") && is_irreplaceable(object) {
         return None;
     }
     Some(crate::printers::title(owner))
@@ -154,11 +189,11 @@ pub(super) fn order(resource: &Resource, object: &Value) -> u8 {
     match (resource.group.as_str(), resource.plural.as_str()) {
         ("", "namespaces") | ("apiextensions.k8s.io", _) => 0,
         ("", "serviceaccounts" | "limitranges" | "persistentvolumes") | ("storage.k8s.io", _) => 1,
-        ("", "resourcequotas") | ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => 5,
-        _ if object["spec"].is_null() && object["roleRef"].is_null() => 2,
-        ("", "persistentvolumeclaims" | "services")
-        | ("networking.k8s.io" | "rbac.authorization.k8s.io", _) => 3,
-        _ => 4,
+        _ if is_irreplaceable(object) => 2,
+        ("", "resourcequotas") | ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => 6,
+        _ if object["spec"].is_null() && object["roleRef"].is_null() => 3,
+        ("", "services") | ("networking.k8s.io" | "rbac.authorization.k8s.io", _) => 4,
+        _ => 5,
     }
 }
 

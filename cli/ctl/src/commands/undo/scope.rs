@@ -40,6 +40,8 @@ pub(super) enum Authors {
     CallerAndFirst,
     /// The users who deleted the selected objects.
     Deleters(BTreeSet<String>),
+    /// Whoever changed the one selected object.
+    Anyone,
 }
 
 /// What to undo.

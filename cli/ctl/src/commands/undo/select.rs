@@ -52,9 +52,10 @@ pub(super) struct UndoSelection {
     /// Keep the changes after this revision or time.
     #[arg(long, requires = "to", value_parser = point_in_time::parse_flag)]
     until: Option<PointInTime>,
-    /// Also overwrite what someone else has changed since.
+    /// Also overwrite what someone else has changed since, replace an object that was created again, and go on without
+    /// data that you may not restore.
     #[arg(long)]
-    force: bool,
+    pub(super) force: bool,
 }
 
 /// What has happened to the selected objects since a point in time.
@@ -96,7 +97,7 @@ impl UndoSelection {
         };
         if let Some(target) = single {
             if !Key::of(target).is_parent() {
-                return self.read_object(api, target).await;
+                return self.read_object(session, target).await;
             }
             // The feed would only be empty for a wrong name, or for a user who may not read it.
             feed::history(api, &target.path(), 1).await?;
@@ -112,7 +113,7 @@ impl UndoSelection {
                         "this covers only the Namespace object; for its contents, {NEEDS_TIME}"
                     ));
                 }
-                return self.read_object(api, target).await;
+                return self.read_object(session, target).await;
             }
             let last = deletions.iter().map(|deletion| deletion.pattern.since + 1).max();
             scope.until =
@@ -134,7 +135,7 @@ impl UndoSelection {
             scope.patterns = deletions.into_iter().map(|deletion| deletion.pattern).collect();
         }
         check_access(session, &scope).await?;
-        let timelines = history::of_set(api, &scope).await?;
+        let timelines = history::of_set(session, &scope).await?;
         let at = PointInTime::Revision(scope.since());
         if let Some(target) = single {
             check_existed(api, target, &timelines, at).await?;
@@ -149,8 +150,16 @@ impl UndoSelection {
         Ok(Selected { subject: Subject::Set { namespace, caller: scope.caller }, timelines, at, is_partial })
     }
 
-    async fn read_object(&self, api: &Api, target: &Target) -> Result<Selected> {
-        let (timelines, at) = history::of_object(api, target, self.to, self.force).await?;
+    async fn read_object(&self, session: &Session, target: &Target) -> Result<Selected> {
+        let scope = Scope {
+            patterns: vec![pattern(target)],
+            labels: LabelSelector::everything(),
+            authors: Authors::Anyone,
+            until: u64::MAX,
+            caller: caller(&session.api).await?,
+            is_forced: self.force,
+        };
+        let (timelines, at) = Box::pin(history::of_object(session, target, self.to, scope)).await?;
         Ok(Selected { subject: Subject::Object(Box::new(target.clone())), timelines, at, is_partial: false })
     }
 

@@ -6,6 +6,7 @@ use serde_json::json;
 use super::super::change::Change;
 use super::super::replay::Replay;
 use super::super::scope::{Authors, Pattern, Scope};
+use super::super::volumes::Volumes;
 use super::*;
 
 const CONTROLLER: &str = "system:kube-controller-manager";
@@ -35,7 +36,7 @@ fn undo_ann(changes: &[(&str, &Value, &Value)], volumes: &Volumes) -> Plan {
             "namespace": object::namespace(either), "name": object::name(either),
         })));
     }
-    plan(&replay.finish(), volumes)
+    plan(&replay.finish(), &Facts { volumes: volumes.clone(), ..Facts::default() })
 }
 
 fn lines(steps: &[Step]) -> Vec<String> {
@@ -125,13 +126,53 @@ fn claim_gets_only_the_volume_that_was_bound_to_it() {
     };
     for (volume, is_rebound, note) in [
         (released_by("data"), true, "retained volume disk"),
-        (released_by("stranger"), false, "belongs to another claim"),
-        (Value::Null, false, "cannot return: disk has been deleted"),
+        (released_by("stranger"), false, "given to another claim"),
+        (Value::Null, false, "disk has been deleted"),
     ] {
         let plan = undo_ann(&[("ann", &claim, ABSENT)], &Volumes::from([("disk".to_owned(), volume)]));
         let step = &plan.steps[0];
-        assert_eq!(step.released_volume.is_some(), is_rebound);
+        assert_eq!(step.volume.is_some(), is_rebound);
         assert_eq!(volumes::name(&step.old) == "disk", is_rebound);
-        assert!(step.notes[0].contains(note), "{:?}", step.notes);
+        assert_eq!(step.loss.is_none(), is_rebound);
+        assert!(step.loss.iter().chain(&step.notes).any(|text| text.contains(note)), "{note}");
     }
+}
+
+#[test]
+fn deleted_volume_is_judged_by_its_last_policy() {
+    let volume = |policy: &str| {
+        let mut volume = core("PersistentVolume", "disk", json!({"persistentVolumeReclaimPolicy": policy}));
+        object::set_annotation(&mut volume, "pv.kubernetes.io/provisioned-by", "driver");
+        volume
+    };
+    let (retained, deleted) = (volume("Retain"), volume("Delete"));
+    let plan = undo_ann(&[("ann", &retained, &deleted), ("ann", &deleted, ABSENT)], &Volumes::new());
+    assert_eq!((plan.steps.len(), plan.losses().count()), (0, 1));
+    let plan = undo_ann(&[("ann", &deleted, &retained), ("ann", &retained, ABSENT)], &Volumes::new());
+    assert_eq!((&plan.steps[0].old, plan.losses().count()), (&retained, 0));
+}
+
+#[test]
+fn snapshot_is_neither_taken_again_nor_deleted() {
+    let mut snapshot =
+        core("VolumeSnapshot", "daily", json!({"source": {"persistentVolumeClaimName": "data"}}));
+    snapshot["apiVersion"] = "snapshot.storage.k8s.io/v1".into();
+    let plan = undo_ann(&[("ann", &snapshot, ABSENT)], &Volumes::new());
+    assert_eq!((plan.steps.len(), plan.losses().count()), (0, 1));
+    assert_eq!(lines(&undo_ann(&[("ann", ABSENT, &snapshot)], &Volumes::new()).skipped), ["Delete daily"]);
+}
+
+#[test]
+fn generated_secret_returns_with_its_latest_password_unless_it_was_temporary() {
+    let secret = |password: &str| {
+        let mut secret = core("Secret", "key", Value::Null);
+        secret["data"] = json!({"password": password});
+        secret["metadata"]["ownerReferences"] =
+            json!([{"kind": "Thing", "uid": "database", "controller": true}]);
+        secret
+    };
+    let (first, second) = (secret("first"), secret("second"));
+    let plan = undo_ann(&[("operator", &first, &second), ("ann", &second, ABSENT)], &Volumes::new());
+    assert_eq!(plan.steps[0].old, second);
+    assert!(undo_ann(&[("ann", ABSENT, &first), ("ann", &first, ABSENT)], &Volumes::new()).steps.is_empty());
 }
