@@ -20,5 +20,5 @@ pub mod runtime;
 pub mod real;
 
 pub use disk::{Disk, DiskFile, OpenMode};
-pub use net::{PeerCallError, PeerMethod, PeerNet, PeerService};
+pub use net::{Lane, PeerCallError, PeerMethod, PeerNet, PeerService};
 pub use runtime::{BootInstant, Env, Runtime};

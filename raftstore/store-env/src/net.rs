@@ -42,6 +42,22 @@ pub enum PeerMethod {
     Introduce,
 }
 
+/// Selects one of the connections to a peer. The requests of one lane queue behind each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// Requests of less than 32 KiB.
+    Small,
+    /// All other requests.
+    Large,
+}
+
+impl Lane {
+    /// Returns the lane of a request with a body of `bytes`.
+    pub fn of(_method: PeerMethod, bytes: usize) -> Lane {
+        if bytes < 32 << 10 { Lane::Small } else { Lane::Large }
+    }
+}
+
 /// A failed peer RPC. Unless the error is `Unreachable`, the peer may have processed the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerCallError {

@@ -107,9 +107,15 @@ impl Cluster {
 
     /// Returns the member that leads in the highest term, if any.
     pub(crate) fn leader(&self) -> Option<MemberId> {
+        self.leaders().pop()
+    }
+
+    /// Returns the members that take themselves for the leader, by ascending term.
+    pub(crate) fn leaders(&self) -> Vec<MemberId> {
         let statuses = self.members().into_iter().filter_map(|id| Some(self.handle(id)?.status()));
-        let leaders = statuses.filter(|status| status.role == MemberRole::Leader);
-        leaders.max_by_key(|status| status.term).map(|status| status.id)
+        let mut leaders: Vec<_> = statuses.filter(|status| status.role == MemberRole::Leader).collect();
+        leaders.sort_by_key(|status| status.term);
+        leaders.into_iter().map(|status| status.id).collect()
     }
 
     /// Starts a new member on an empty disk. It waits to be added to the membership.

@@ -29,7 +29,7 @@ pub(crate) use disk::Image;
 pub use disk::{DiskConfig, Durability, SimDisk};
 pub use executor::{Stalled, record};
 pub use history::SimHistory;
-pub use net::{NetConfig, SimNet, SimPeers};
+pub use net::{Bottleneck, NetConfig, SimNet, SimPeers};
 pub use random::SimRng;
 pub use runtime::{JoinHandle, Killed, SimRuntime};
 pub use tag::Tag;

@@ -2,6 +2,8 @@
 //! quorum, so this phase keeps one adverse condition in place. Under it, a quorum must serve within a bound, and
 //! store leases must last while they are renewed and expire when they are not.
 
+mod thin_links;
+
 use std::time::Duration;
 
 use checker::{Fault, Finding};
@@ -46,6 +48,11 @@ pub(crate) async fn run(
     net.set_config(reliable.clone());
     let all = cluster.members();
     match rng.below(10) {
+        _ if cluster.parameters.value_bytes_max > LARGE_VALUE_BYTES => {
+            thin_links::run(cluster, &mut rng).await?;
+            check(cluster, &all, "links are thin").await?;
+            net.remove_limits();
+        }
         0 => {
             Event::LiveWithLapses.hit();
             let checks = Box::pin(check(cluster, &all, "the leader is paused repeatedly"));
@@ -184,9 +191,10 @@ async fn exceed_and_free_quota(
     watchers: &[Watcher],
     member: MemberId,
 ) -> Result<(), Finding> {
-    let mut client = Client::with_keys(cluster, vec!["large".to_owned()]);
-    for (step, value_bytes) in [("fill", Some(LARGE_VALUE_BYTES)), ("delete", None), ("write again", Some(0))]
-    {
+    let mut client = Client::of_large_values(cluster);
+    let steps =
+        [("empty", None), ("fill", Some(LARGE_VALUE_BYTES)), ("delete", None), ("write again", Some(0))];
+    for (step, value_bytes) in steps {
         let mut retry = cluster.retry(PROGRESS_TIMEOUT);
         while !client.set_on(member, value_bytes).await {
             if !retry.attempt().await {

@@ -2,6 +2,7 @@
 //! that injects it, waits, and removes it again.
 
 mod damage;
+mod links;
 
 use std::time::Duration;
 
@@ -94,6 +95,9 @@ impl Injector {
             FaultKind::Pause => self.pause().await,
             FaultKind::Partition => self.partition().await,
             FaultKind::LossyLinks => self.degrade_links().await,
+            FaultKind::LongDelays => self.delay_messages().await,
+            FaultKind::HeldLinks => self.hold_links().await,
+            FaultKind::ThinLinks => self.limit_bandwidth().await,
             FaultKind::ClockJump => {
                 Event::ClockJump.hit();
                 let victim = self.victim();
@@ -278,6 +282,7 @@ impl Injector {
             delay: (Duration::from_micros(500), Duration::from_millis(30)),
             late_one_in: 5,
             late_max: Duration::from_millis(400),
+            doubling_percent: 0,
             lost_one_in: self.rng.one_of(&[4, 10, 25, 200]),
             duplicated_one_in: self.rng.one_of(&[3, 10, 200]),
         });

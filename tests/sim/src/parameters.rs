@@ -19,6 +19,9 @@ const RETENTION: Retention = Retention {
     revisions: 100,
 };
 
+/// The largest value that the etcd API accepts by default.
+pub(crate) const VALUE_BYTES_LIMIT: usize = 1536 << 10;
+
 /// The parameters of a run. Sizes are small, so that segments are retired and snapshots are needed within
 /// seconds.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +37,10 @@ pub(crate) struct Parameters {
     pub(crate) auto_compacts: bool,
     /// Whether the run includes the divergence scenario.
     pub(crate) diverges: bool,
+    /// Whether the members are so far apart that replication is pipelined.
+    pub(crate) is_distant: bool,
+    /// The size of the largest value that clients write.
+    pub(crate) value_bytes_max: usize,
     pub(crate) chunk_bytes: usize,
     segment_bytes: u64,
     log_entries: u64,
@@ -47,7 +54,7 @@ impl Parameters {
     pub(crate) fn draw(seed: u64, faults_end: Duration) -> Parameters {
         let mut rng = SimRng::named(seed, "parameters");
         let upgrade = (MemberId(1 + rng.below(3)), rng.millis(1000, 20_000).min(faults_end));
-        Parameters {
+        let mut parameters = Parameters {
             faults_end,
             voters: rng.one_of(&[3, 3, 3, 5]),
             drift_ppm: rng.one_of(&[0, 500, 20_000, 100_000]),
@@ -61,7 +68,16 @@ impl Parameters {
             frame_bytes: rng.one_of(&[100, 1000, 10_000]),
             resident_bytes: rng.one_of(&[0, 30, 300]),
             block_bytes: rng.one_of(&[10, 50, 300]),
+            is_distant: rng.chance(1, 4),
+            value_bytes_max: 8 << 10,
+        };
+        // Large values need large segments, which are seldom retired, so most seeds do without.
+        if rng.chance(1, 6) {
+            parameters.value_bytes_max = rng.one_of(&[200 << 10, 200 << 10, VALUE_BYTES_LIMIT]);
+            parameters.segment_bytes = parameters.value_bytes_max.next_power_of_two() as u64;
+            parameters.chunk_bytes = SnapshotConfig::default().chunk_bytes;
         }
+        parameters
     }
 
     /// Adapts the default configuration of a member that starts at `now`.

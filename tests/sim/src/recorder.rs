@@ -109,9 +109,15 @@ impl Recorder {
     }
 }
 
-/// Converts a key or value to a string. The workloads write only text.
+/// Converts a key or value to a string. The workloads write only text. The spaces with which they pad a large
+/// value are replaced by its length, so that the history stays small.
 pub(crate) fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+    let unpadded = String::from_utf8_lossy(bytes.trim_ascii_end());
+    if unpadded.len() < bytes.len() {
+        format!("{unpadded} ({} bytes)", bytes.len())
+    } else {
+        unpadded.into_owned()
+    }
 }
 
 pub(crate) fn kv(kv: &KeyValue) -> Kv {

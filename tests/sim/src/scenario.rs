@@ -22,6 +22,8 @@ use crate::{divergence, leases, liveness, nemesis, observer, rules};
 const CLIENTS: u64 = 6;
 /// One in this many requests between members is duplicated, unless a fault makes it more.
 const DUPLICATED_ONE_IN: u64 = 300;
+/// The one-way latency in seeds with distant members.
+const DISTANT_DELAY: (Duration, Duration) = (Duration::from_millis(7), Duration::from_millis(10));
 /// The time after fault injection at which a run is aborted. Each phase has a much shorter limit of its own.
 const OVERTIME_MAX: Duration = Duration::from_secs(1800);
 
@@ -47,6 +49,10 @@ pub(crate) fn run(seed: u64, options: &SeedOptions) -> SeedReport {
     };
     config.disk.durability = options.durability();
     config.net.duplicated_one_in = DUPLICATED_ONE_IN;
+    if parameters.is_distant {
+        Event::Distant.hit();
+        config.net.delay = DISTANT_DELAY;
+    }
     let schedule = schedule::draw(seed, options);
     SeedReport::of(seed, env::run(config, |world| simulate(world, parameters, schedule)))
 }
@@ -88,6 +94,7 @@ async fn run_phases(
     let (world, parameters, operator) = (cluster.world(), cluster.parameters, Operator::shared(cluster));
     let mut tasks: Vec<_> = (0..CLIENTS).map(|_| world.spawn(Client::new(cluster).run())).collect();
     tasks.push(world.spawn(workload::read_everywhere(cluster.clone())));
+    tasks.push(world.spawn(workload::read_from_deposed_leaders(cluster.clone())));
     tasks.push(world.spawn(leases::run(cluster.clone())));
     let recorders = watchers.to_vec();
     tasks.push(world.spawn(workload::compact(cluster.clone(), move || watchers::recorded(&recorders))));

@@ -19,6 +19,9 @@ pub(crate) enum FaultKind {
     Pause,
     Partition,
     LossyLinks,
+    LongDelays,
+    HeldLinks,
+    ThinLinks,
     ClockJump,
     StalledDisk,
     SlowDisks,
@@ -48,6 +51,7 @@ impl FaultKind {
         const REBUILT: &str = "Old revisions can be rebuilt from the snapshot and the log.";
         const CHECKSUMS: &str =
             "Checksums must reveal the damage, and the rest of the quorum still has the data.";
+        const LATE: &str = "An answer counts only for the request that it answers, however late it arrives.";
         match self {
             FaultKind::CrashAll => ("crash all members", DURABLE),
             FaultKind::CrashMost => ("crash a majority", DURABLE),
@@ -60,6 +64,12 @@ impl FaultKind {
             FaultKind::LossyLinks => (
                 "lose, delay and duplicate messages",
                 "Members retry, and a write's ID makes it apply only once.",
+            ),
+            FaultKind::LongDelays => ("delay some messages for many election timeouts", LATE),
+            FaultKind::HeldLinks => ("hold messages back, and release them", LATE),
+            FaultKind::ThinLinks => (
+                "limit the bandwidth, and write a large value",
+                "A transfer gets time for its size, and heartbeats do not wait behind it.",
             ),
             FaultKind::ClockJump => {
                 ("step a wall clock", "Leases run on a monotonic clock, which does not jump.")
@@ -85,7 +95,7 @@ impl FaultKind {
 }
 
 /// The relative frequency of each kind, before a seed scales it.
-const WEIGHTS: [(FaultKind, u64); 21] = [
+const WEIGHTS: [(FaultKind, u64); 24] = [
     // Only a crash of all members exposes data that no disk had synced.
     (FaultKind::CrashAll, 16),
     (FaultKind::CrashMost, 4),
@@ -96,6 +106,9 @@ const WEIGHTS: [(FaultKind, u64); 21] = [
     (FaultKind::Pause, 10),
     (FaultKind::Partition, 14),
     (FaultKind::LossyLinks, 7),
+    (FaultKind::LongDelays, 5),
+    (FaultKind::HeldLinks, 14),
+    (FaultKind::ThinLinks, 4),
     (FaultKind::ClockJump, 1),
     (FaultKind::StalledDisk, 4),
     (FaultKind::SlowDisks, 2),

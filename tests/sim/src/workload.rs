@@ -16,6 +16,7 @@ use store_api::{
 use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::coverage::Event;
 use crate::env::SimRng;
+use crate::parameters::VALUE_BYTES_LIMIT;
 use crate::{recorder, rules};
 
 /// The number of writers in a burst.
@@ -37,6 +38,8 @@ pub(crate) struct Client {
     /// The last observed term of the leader lease, which fenced writes carry.
     term: Option<Term>,
     writes: u64,
+    /// The timeout of a write.
+    pub(crate) timeout: Duration,
 }
 
 impl Client {
@@ -45,13 +48,27 @@ impl Client {
         Client::with_keys(cluster, KEYS.map(str::to_owned).into())
     }
 
+    /// Creates a client of the one key that may hold a large value.
+    pub(crate) fn of_large_values(cluster: &Cluster) -> Client {
+        Client::with_keys(cluster, vec!["large".to_owned()])
+    }
+
     pub(crate) fn with_keys(cluster: &Cluster, keys: Vec<String>) -> Client {
         Client::with_id(cluster.recorder.new_client(), cluster, keys)
     }
 
     fn with_id(id: u64, cluster: &Cluster, keys: Vec<String>) -> Client {
         let rng = cluster.world().rng(&format!("client {id}"));
-        Client { id, cluster: cluster.clone(), rng, keys, known: BTreeMap::new(), term: None, writes: 0 }
+        Client {
+            id,
+            cluster: cluster.clone(),
+            rng,
+            keys,
+            known: BTreeMap::new(),
+            term: None,
+            writes: 0,
+            timeout: REQUEST_TIMEOUT,
+        }
     }
 
     /// Issues random operations until fault injection ends.
@@ -94,7 +111,14 @@ impl Client {
 
     /// Like [`Client::put_on`], with a value that is padded to `value_bytes`. `None` deletes the key.
     pub(crate) async fn set_on(&mut self, member: MemberId, value_bytes: Option<usize>) -> bool {
-        let value = value_bytes.map(|width| format!("{:width$}", self.value()));
+        if value_bytes == Some(VALUE_BYTES_LIMIT) {
+            Event::LargestValue.hit();
+        }
+        let value = value_bytes.map(|bytes| {
+            let value = self.value();
+            let padding = " ".repeat(bytes.saturating_sub(value.len()));
+            value + &padding
+        });
         let write = Write { key: self.key(), value };
         self.write_on(member, vec![], vec![write], None).await
     }
@@ -155,7 +179,7 @@ impl Client {
         &mut self,
         member: MemberId,
         conditions: Vec<Condition>,
-        writes: Vec<Write>,
+        mut writes: Vec<Write>,
         fence: Option<Term>,
     ) -> bool {
         let txn = Txn {
@@ -173,13 +197,13 @@ impl Client {
             request_id: format!("{}.{}", self.id, self.writes),
             ..Author::default()
         };
-        let called = self.cluster.recorder.now();
-        let result = self
-            .cluster
-            .on(member, move |store| async move {
-                store.txn(txn, WriteContext { author, fence }, REQUEST_TIMEOUT).await
-            })
-            .await;
+        let (called, timeout) = (self.cluster.recorder.now(), self.timeout);
+        let result =
+            self.cluster
+                .on(member, move |store| async move {
+                    store.txn(txn, WriteContext { author, fence }, timeout).await
+                })
+                .await;
         let outcome = match &result {
             Some(Ok(TxnResult { succeeded, revision, results })) => {
                 self.check_fence(fence, called);
@@ -193,6 +217,9 @@ impl Client {
             Some(Err(error)) => self.failed(error),
             None => Outcome::Open,
         };
+        for value in writes.iter_mut().flat_map(|write| &mut write.value) {
+            *value = recorder::text(value.as_bytes());
+        }
         let action = Action::Txn { conditions, writes };
         let acknowledged = matches!(outcome, Outcome::Txn { .. });
         self.cluster.recorder.operation(self.id, called, action, outcome);
@@ -390,6 +417,23 @@ pub(crate) async fn read_everywhere(cluster: Cluster) {
                 client.read_on(member).await;
             }));
             cluster.sleep(rng.millis(0, 2)).await;
+        }
+    }
+}
+
+/// Keeps reading from each leader that does not know of its successor, while writing through the successor. The
+/// other clients are mostly blocked at such a time.
+pub(crate) async fn read_from_deposed_leaders(cluster: Cluster) {
+    let (world, mut rng) = (cluster.world(), cluster.world().rng("deposed reader"));
+    while world.now() < cluster.parameters.faults_end {
+        cluster.sleep(rng.millis(20, 150)).await;
+        let [.., deposed, successor] = cluster.leaders()[..] else { continue };
+        let mut client = Client::with_keys(&cluster, vec![rng.one_of(&KEYS).to_owned()]);
+        if client.put_on(successor).await {
+            Event::DeposedRead.hit();
+            cluster.recorder.add_client(world.spawn(async move {
+                client.read_on(deposed).await;
+            }));
         }
     }
 }

@@ -1,7 +1,10 @@
-//! The simulated peer network: delay, loss, reordering, duplication, and one-way or two-way partitions.
+//! The simulated peer network: delay, loss, reordering, duplication, one-way or two-way partitions, held links
+//! and limited bandwidth.
 //!
 //! A message in flight belongs to the network. It survives a crash of its sender, and is delivered to
 //! whichever incarnation of the target is running when it arrives.
+
+mod links;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Formatter};
@@ -16,6 +19,8 @@ use store_api::{Member, MemberId};
 use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
 use tokio::sync::oneshot;
 
+pub use self::links::Bottleneck;
+use self::links::Links;
 use super::executor::{Executor, record};
 use super::random::SimRng;
 use super::runtime::SimRuntime;
@@ -24,6 +29,8 @@ use crate::coverage::Event;
 
 /// Maximum time by which a duplicate follows the original.
 const DUPLICATE_DELAY_MAX: Duration = Duration::from_secs(2);
+/// The end of the heavy tail of latencies.
+const LATENCY_MAX: Duration = Duration::from_secs(30);
 
 /// The latency and loss rate of links that are not cut.
 #[derive(Clone, Debug)]
@@ -34,6 +41,9 @@ pub struct NetConfig {
     pub late_one_in: u64,
     /// Maximum latency of a delayed message.
     pub late_max: Duration,
+    /// The chance in percent that the latency of a message doubles, and then doubles again, up to
+    /// 30 seconds. This gives a Pareto distribution, which has a heavy tail.
+    pub doubling_percent: u64,
     /// One in this many messages is lost; 0 disables loss.
     pub lost_one_in: u64,
     /// One in this many requests is delivered twice; 0 disables duplication.
@@ -46,6 +56,7 @@ impl Default for NetConfig {
             delay: (Duration::from_micros(100), Duration::from_millis(2)),
             late_one_in: 100,
             late_max: Duration::from_millis(60),
+            doubling_percent: 0,
             lost_one_in: 200,
             duplicated_one_in: 0,
         }
@@ -73,11 +84,29 @@ struct Core {
     cuts: BTreeSet<(MemberId, MemberId)>,
     /// The period at which snapshot chunks are lost, or 0, and the number of chunks sent.
     chunk_loss: (u64, u64),
+    links: Links,
+}
+
+/// A request or a reply in transit.
+#[derive(Clone, Copy)]
+struct Message {
+    from: MemberId,
+    to: MemberId,
+    method: PeerMethod,
+    is_request: bool,
+    bytes: usize,
 }
 
 impl SimNet {
     pub(crate) fn new(config: NetConfig, rng: SimRng) -> SimNet {
-        let core = Core { config, rng, services: BTreeMap::new(), cuts: BTreeSet::new(), chunk_loss: (0, 0) };
+        let core = Core {
+            config,
+            rng,
+            services: BTreeMap::new(),
+            cuts: BTreeSet::new(),
+            chunk_loss: (0, 0),
+            links: Links::default(),
+        };
         SimNet { core: Arc::new(Mutex::new(core)) }
     }
 
@@ -158,13 +187,21 @@ impl SimNet {
     /// Draws the latency of a message, or `None` if it is lost.
     fn draw_latency(&self) -> Option<Duration> {
         let mut core = self.core();
-        let NetConfig { delay, late_one_in, late_max, lost_one_in, .. } = core.config.clone();
+        let NetConfig { delay, late_one_in, late_max, doubling_percent, lost_one_in, .. } =
+            core.config.clone();
         if lost_one_in > 0 && core.rng.chance(1, lost_one_in) {
             return None;
         }
         let late = late_one_in > 0 && core.rng.chance(1, late_one_in);
         let (min, max) = delay;
-        Some(core.rng.duration(min, if late { late_max } else { max }))
+        let mut latency = core.rng.duration(min, if late { late_max } else { max });
+        while doubling_percent > 0 && core.rng.chance(doubling_percent, 100) {
+            latency = LATENCY_MAX.min(latency * 2);
+        }
+        if latency > Duration::from_secs(2) {
+            Event::LongDelay.hit();
+        }
+        Some(latency)
     }
 
     /// Draws the delay of a request's duplicate, or `None` if there is none.
@@ -177,13 +214,17 @@ impl SimNet {
     }
 
     /// Simulates the transit of one message. Returns `None` if it is not delivered.
-    async fn deliver(&self, from: MemberId, to: MemberId, what: &str, method: PeerMethod) -> Option<()> {
+    async fn deliver(&self, message: Message, is_canceled: impl Fn() -> bool) -> Option<()> {
+        let Message { from, to, method, .. } = message;
+        let what = if message.is_request { "call" } else { "reply to" };
         let latency = self.draw_latency();
         if !self.reaches(from, to) || latency.is_none() {
             record(format_args!("{what} {method:?} {from} to {to} is lost"));
             return None;
         }
+        self.transmit(&message, is_canceled).await?;
         SimRuntime::sleep(latency?).await;
+        self.pass_hold(&message).await;
         if !self.reaches(from, to) {
             record(format_args!("{what} {method:?} {from} to {to} is cut off"));
             return None;
@@ -204,7 +245,8 @@ impl SimNet {
         if method == PeerMethod::Snapshot && self.loses_chunk() {
             return;
         }
-        if self.deliver(from, to, "call", method).await.is_none() {
+        let request = Message { from, to, method, is_request: true, bytes: body.len() };
+        if self.deliver(request, || reply_to.is_closed()).await.is_none() {
             return;
         }
         let service = self.core().services.get(&to).cloned();
@@ -219,7 +261,9 @@ impl SimNet {
                 }
             }
         };
-        if self.deliver(to, from, "reply to", method).await.is_some() {
+        let bytes = reply.as_ref().map_or(0, Bytes::len);
+        let message = Message { from: to, to: from, method, is_request: false, bytes };
+        if self.deliver(message, || false).await.is_some() {
             // The caller may have timed out or been killed.
             reply_to.send(reply).ok();
         }
