@@ -260,6 +260,8 @@ impl<E: Env> Writer<E> {
     /// Writes and syncs the batch, then completes its jobs.
     async fn flush(&mut self) -> Result<(), DiskFailure> {
         if self.batch.frames == 0 {
+            // A job without frames waits only for earlier writes, which are synced.
+            self.batch.done.drain(..).for_each(|done| done(Ok(())));
             return Ok(());
         }
         if self.meta_unwritten {
