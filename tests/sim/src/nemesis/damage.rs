@@ -80,7 +80,7 @@ impl Injector {
         }
         // It may have stopped because it read the damage.
         while cluster.take_failure(victim).is_some() {}
-        let has_started = self.try_start(victim).await;
+        let has_started = self.try_start(victim, damage).await;
         if !absent.is_empty() {
             self.hold(1000, 2500).await;
             absent.into_iter().for_each(|id| cluster.start(id));
@@ -126,13 +126,17 @@ impl Injector {
     }
 
     /// Restarts the damaged member and returns whether it runs, as opposed to reporting the damage.
-    async fn try_start(&self, victim: MemberId) -> Result<bool, Finding> {
+    async fn try_start(&self, victim: MemberId, damage: Option<Damage>) -> Result<bool, Finding> {
         let cluster = &self.cluster;
         cluster.restart(victim);
         let mut retry = cluster.recovery();
         while retry.attempt().await {
             match cluster.take_failure(victim) {
                 Some(failure) if failure.kind == FailureKind::ReportedDamage => return Ok(false),
+                // A leader can reach a wiped member before this loop has seen it run.
+                Some(failure) if damage == Some(Damage::Wipe) && failure.reason.contains("lost its data") => {
+                    return Ok(false);
+                }
                 Some(failure) => return Err(cluster.violation(rules::KEEPS_RUNNING, failure.reason)),
                 None if cluster.handle(victim).is_some() => return Ok(true),
                 None => {}
