@@ -33,6 +33,8 @@ pub(crate) enum CheckError {
     Store(ReadError),
     #[error("no quorum: linearizable read timed out")]
     NoQuorum,
+    #[error("{0}")]
+    WriteStall(String),
     #[error("bootstrap objects have not been created yet")]
     NotBootstrapped,
 }
@@ -95,6 +97,10 @@ impl Readiness {
         match check {
             Check::Ping => Ok(()),
             Check::Quorum => self.quorum().await,
+            Check::Writes => match self.store.status().write_stall {
+                Some(reason) => Err(CheckError::WriteStall(reason)),
+                None => Ok(()),
+            },
             Check::Bootstrap => self.bootstrap(),
         }
     }
@@ -123,17 +129,19 @@ pub(crate) enum Probe {
 enum Check {
     Ping,
     Quorum,
+    Writes,
     Bootstrap,
 }
 
 /// The checks by name. Tools request upstream's names, so a condition appears under each name that it covers.
-const CHECKS: [(&str, Check); 12] = [
+const CHECKS: [(&str, Check); 13] = [
     ("ping", Check::Ping),
     ("log", Check::Ping),
     // A server that shuts down stops accepting requests at once.
     ("shutdown", Check::Ping),
     ("informer-sync", Check::Bootstrap),
     ("store", Check::Quorum),
+    ("store-writes", Check::Writes),
     ("etcd", Check::Quorum),
     ("etcd-readiness", Check::Quorum),
     ("poststarthook/bootstrap", Check::Bootstrap),

@@ -230,6 +230,7 @@ impl Store for MemoryStore {
             election_millis: 0,
             needed_election_millis: 0,
             no_leader: None,
+            write_stall: None,
             counters: StoreCounters::default(),
             matched: Vec::new(),
         }

@@ -102,6 +102,8 @@ pub struct StoreStatus {
     pub needed_election_millis: u32,
     /// Why this member has no leader, if it has none.
     pub no_leader: Option<String>,
+    /// Why writes have been pending for five seconds or more, and on which links, if they have.
+    pub write_stall: Option<String>,
     /// The counters since the member started.
     pub counters: StoreCounters,
     /// The match index of each member. Empty unless this member is the leader.

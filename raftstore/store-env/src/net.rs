@@ -40,21 +40,42 @@ pub enum PeerMethod {
     StateHash,
     /// A query for the membership, sent by a newly added member that does not know its ID yet.
     Introduce,
+    /// A query for the process that answers at a member's address, used to detect a cloned member.
+    Identify,
+    /// A leader's notice that its entries do not commit.
+    Stall,
 }
 
-/// Selects one of the connections to a peer. The requests of one lane queue behind each other.
+/// The rate in bytes per second, 128 kbit/s, at or above which a transfer between two members never times out.
+pub const TRANSFER_RATE_MIN: u64 = 16_000;
+
+/// The time after which a transport gives up on a connection whose bytes do not reach the peer's host.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the time that `bytes` need at [`TRANSFER_RATE_MIN`].
+pub fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / TRANSFER_RATE_MIN)
+}
+
+/// Selects one of the connections to a peer. A request waits only for the earlier requests of its own lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Requests of less than 32 KiB.
-    Small,
-    /// All other requests.
-    Large,
+    /// Heartbeats, votes and all other requests that carry no client data.
+    Control,
+    /// Log entries and snapshots from a leader, or small client requests from a follower.
+    Data,
+    /// Large writes from a follower, which would delay its other clients.
+    LargeWrites,
 }
 
 impl Lane {
     /// Returns the lane of a request with a body of `bytes`.
-    pub fn of(_method: PeerMethod, bytes: usize) -> Lane {
-        if bytes < 32 << 10 { Lane::Small } else { Lane::Large }
+    pub fn of(method: PeerMethod, bytes: usize) -> Lane {
+        match method {
+            PeerMethod::Forward if bytes >= 32 << 10 => Lane::LargeWrites,
+            PeerMethod::Forward | PeerMethod::Append | PeerMethod::Snapshot => Lane::Data,
+            _ => Lane::Control,
+        }
     }
 }
 
@@ -74,7 +95,8 @@ pub enum PeerCallError {
 
 /// The transport between members.
 pub trait PeerNet: Clone + Debug + Send + Sync + 'static {
-    /// Sends a request to `to` and waits up to `timeout` for the response.
+    /// Sends a request to `to` and waits up to `timeout` for the response. A call whose bytes stop moving fails
+    /// after [`SILENCE_TIMEOUT`], so a large request can be given a long timeout.
     ///
     /// A [`PeerMethod::Forward`] or [`PeerMethod::Membership`] request must not be delivered twice unless the
     /// call times out, because the caller treats a rejection as final. Any other request may be.

@@ -56,6 +56,9 @@ enum Unhealthy {
     Alarm(AlarmType),
     #[error("RAFT NO LEADER")]
     NoLeader,
+    /// etcd has no such check.
+    #[error("WRITES STALLED: {0}")]
+    WriteStall(String),
     #[error("RANGE ERROR:{}", .0.message())]
     Read(tonic::Status),
 }
@@ -74,6 +77,9 @@ async fn health(ctx: &ServerContext, serializable: bool, ignore_nospace: bool) -
     }
     if ctx.operations.member_status().leader.is_none() {
         return Err(Unhealthy::NoLeader);
+    }
+    if let Some(reason) = ctx.store.status().write_stall {
+        return Err(Unhealthy::WriteStall(reason));
     }
     ctx.linearize().await.map_err(Unhealthy::Read)
 }

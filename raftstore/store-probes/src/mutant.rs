@@ -38,6 +38,14 @@ pub enum Mutant {
     ReusedReadIndex,
     /// The leader serves a read index without confirming its leadership.
     ReadIndexWithoutQuorum,
+    /// A follower's answer confirms a read that began after the request was sent.
+    OldAnswerConfirmsRead,
+    /// A follower's promise counts from when it arrives, instead of from when it was asked for.
+    OldAnswerRenewsLease,
+    /// A leader renews store leases after its leader lease has ended.
+    RenewalWithoutLeaderLease,
+    /// A large request gets no more time than a small one.
+    TimeoutIgnoresSize,
     /// One follower's acknowledgment renews the leader lease, whatever the number of voters.
     LeaseWithoutQuorum,
     /// The election timeout stays at its minimum.

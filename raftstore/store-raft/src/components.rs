@@ -9,21 +9,27 @@ use store_env::Env;
 use crate::leadership::status::Leadership;
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::membership::change::MembershipChanger;
+use crate::read::confirmation::Confirmer;
 use crate::read::linearizable::ReadBarrier;
 use crate::state::ReplicaState;
 use crate::store_leases::keep_alive::LeaseKeeper;
 use crate::write::batching::Batcher;
 use crate::write::forwarded::ForwardedWrites;
 use crate::write::propose::Proposer;
+use crate::write::stall::StallMonitor;
 
 /// All components of a replica, for the entry points that dispatch to them: the local store, the peer
 /// service and the background tasks.
 pub(crate) struct Components<E: Env> {
     pub(crate) state: Arc<ReplicaState<E>>,
+    /// The random ID of this run of the member.
+    pub(crate) boot: u64,
     pub(crate) proposer: Arc<Proposer<E>>,
     pub(crate) batcher: Arc<Batcher<E>>,
     pub(crate) forwarded: Arc<ForwardedWrites>,
-    pub(crate) reads: Arc<ReadBarrier<E>>,
+    pub(crate) reads: ReadBarrier<E>,
+    pub(crate) confirmer: Arc<Confirmer<E>>,
+    pub(crate) stalls: StallMonitor<E>,
     pub(crate) leadership: Arc<Leadership<E>>,
     pub(crate) changer: Arc<MembershipChanger<E>>,
     pub(crate) leases: LeaseKeeper<E>,

@@ -9,6 +9,23 @@ use store_env::Env;
 
 /// Delay before retrying a request when there is no leader or the leader is not ready.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Interval at which [`unless`] evaluates its condition.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Awaits `future` and returns its output, or `None` soon after `is_pointless` has become true.
+pub(crate) async fn unless<E: Env, F: Future + Send>(
+    is_pointless: impl Fn() -> bool,
+    future: F,
+) -> Option<F::Output> {
+    let mut future = std::pin::pin!(future);
+    loop {
+        let output = Deadline::<E>::after(CHECK_INTERVAL).limit(&mut future).await;
+        if output.is_some() || is_pointless() {
+            return output;
+        }
+    }
+}
+
 /// A point in time on the runtime's clock at which a caller stops waiting.
 pub(crate) struct Deadline<E: Env>(<E::Runtime as AsyncRuntime>::Instant);
 impl<E: Env> Clone for Deadline<E> {

@@ -15,6 +15,9 @@ const ROUNDS_PER_TRIP: u32 = 24;
 const SPACING_MIN: Duration = Duration::from_millis(2);
 /// Maximum number of rounds, and of appends to one follower, in flight.
 pub(crate) const PIPELINE_DEPTH: usize = 48;
+/// The payload in flight from which nothing more is pipelined. Such a link is limited by its bandwidth rather than its
+/// latency. It is less than one frame of the transport, so that no append overtakes a larger one.
+pub(crate) const PIPELINE_BYTES: usize = 1_000_000;
 
 /// The election state. Neither lock is held across an await, or while the other is taken.
 #[derive(Debug)]

@@ -35,6 +35,9 @@ pub enum StartError {
     /// The member was removed from the cluster.
     #[error("{0}")]
     Removed(String),
+    /// Another process is running as the same member, or was at an earlier start.
+    #[error("{0}")]
+    Cloned(String),
     /// The log could not be opened.
     #[error(transparent)]
     Log(#[from] OpenError),

@@ -43,6 +43,8 @@ impl<E: Env> Store for LocalStore<E> {
         let outcome = self.components.proposer.propose(command, context, timeout).await;
         if matches!(outcome, Err(WriteError::NoLeader { .. } | WriteError::Unknown(_))) {
             self.components.failures.proposals.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.components.stalls.record_answer();
         }
         outcome
     }
@@ -202,8 +204,9 @@ impl<E: Env> LocalStore<E> {
         let Replication { last_log, matched } = state.replication();
         let (committed, counters) = (state.committed(), self.counters());
         let leadership = &self.components.leadership;
-        let has_leader = state.leader_id().is_some() && !leadership.is_leaderless();
+        let has_leader = state.leader_ballot().is_some() && !leadership.is_leaderless();
         let no_leader = (!has_leader).then(|| leadership.explain_no_leader());
+        let write_stall = if has_leader { self.components.stalls.reason() } else { None };
         let needed_timeout = state.election.timer.lock().needed(state.env.now());
         let receiver = state.raft.metrics();
         let metrics = receiver.borrow_watched();
@@ -241,6 +244,7 @@ impl<E: Env> LocalStore<E> {
             election_millis: rpc::millis(state.election_timeout()),
             needed_election_millis: rpc::millis(needed_timeout),
             no_leader,
+            write_stall,
             counters,
             matched,
         }

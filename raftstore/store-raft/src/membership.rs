@@ -1,5 +1,6 @@
 //! Cluster membership: changes, their quorum checks, and feature level negotiation between releases.
 
 pub(crate) mod change;
+pub(crate) mod clones;
 pub(crate) mod feature_negotiation;
 pub(crate) mod quorum;

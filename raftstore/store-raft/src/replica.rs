@@ -9,6 +9,7 @@ use store_api::{ChangeError, Member, MemberId, Operations, StoreHandle, StoreLea
 use store_election::{Timer, Voter};
 use store_env::{Env, PeerNet};
 use store_mvcc::{History, MemoryHistory};
+use tokio::sync::mpsc;
 
 use crate::backup::Backups;
 use crate::components::{Components, FailureCounters};
@@ -24,7 +25,8 @@ use crate::local_store::LocalStore;
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::maintenance::{corruption_check, history_archive, main_loop, scrub};
 use crate::membership::change::MembershipChanger;
-use crate::membership::feature_negotiation;
+use crate::membership::{clones, feature_negotiation};
+use crate::read::confirmation::{self, Confirmer};
 use crate::read::linearizable::{ReadBarrier, ReadRequests};
 use crate::state::ReplicaState;
 use crate::storage::data_dir;
@@ -37,6 +39,7 @@ use crate::transport::raft_client::{ClientContext, RaftClients};
 use crate::write::batching::{Batcher, ProposalQueue, ProposalReceiver};
 use crate::write::propose::Proposer;
 use crate::write::quota::Quota;
+use crate::write::stall::StallMonitor;
 
 /// A running member. Dropping it does not stop it; call [`Replica::shutdown`].
 pub struct Replica<E: Env> {
@@ -90,6 +93,9 @@ impl<E: Env> Replica<E> {
             env: env.clone(),
             config: config.clone(),
             snapshots: storage.snapshots.clone(),
+            latest_snapshot: storage.latest_snapshot.clone(),
+            log: storage.log.clone(),
+            logs_of_voters: Mutex::default(),
             progress: storage.progress.clone(),
             membership: MembershipSender::default(),
             election: election.clone(),
@@ -106,8 +112,16 @@ impl<E: Env> Replica<E> {
         let state = Arc::new(ReplicaState::new(env, config, storage, raft, election));
         let (components, reads) = assemble(&state, &context, boot);
         state.env.net().serve(Arc::new(PeerHandler::new(&components)));
-        let tasks = spawn_tasks(&components, context.membership.clone(), reads, proposals);
-        Ok(Replica { components, tasks: Mutex::new(tasks) })
+        let replica = Replica { components, tasks: Mutex::default() };
+        // openraft has published the membership once it answers.
+        state.raft.with_raft_state(|_| ()).await.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+        if !is_empty && let Some(reason) = clones::check(&state, boot).await {
+            replica.shutdown().await;
+            return Err(StartError::Cloned(reason));
+        }
+        *replica.tasks.lock() =
+            spawn_tasks(&replica.components, context.membership.clone(), reads, proposals);
+        Ok(replica)
     }
 
     /// Returns a handle for reads, writes and watches.
@@ -188,39 +202,50 @@ impl<E: Env> Replica<E> {
     }
 }
 
-/// Creates the components around `state`. Also returns the read queue for [`spawn_tasks`].
+/// The queues of the reads on this member, and of their confirmations on the leader.
+type ReadQueues = (ReadRequests, mpsc::Receiver<confirmation::Request>);
+
+/// Creates the components around `state`. Also returns the read queues for [`spawn_tasks`].
 fn assemble<E: Env>(
     state: &Arc<ReplicaState<E>>,
     context: &ClientContext<E>,
     boot: u64,
-) -> (Arc<Components<E>>, ReadRequests) {
+) -> (Arc<Components<E>>, ReadQueues) {
     let quota = Arc::new(Quota::new(state.clone()));
     let batcher =
         Arc::new(Batcher { state: state.clone(), quota: quota.clone(), queue: context.queue.clone() });
     let proposer = Arc::new(Proposer::new(state.clone(), batcher.clone(), boot));
-    let (reads, requests) = ReadBarrier::new(state.clone());
-    let reads = Arc::new(reads);
     let leadership = Arc::new(Leadership::new(state.clone()));
+    let (confirmer, confirmations) = Confirmer::new(leadership.clone());
+    let confirmer = Arc::new(confirmer);
+    let (reads, requests) = ReadBarrier::new(state.clone(), confirmer.clone());
     let components = Components {
         state: state.clone(),
         forwarded: context.forwarded.clone(),
         changer: Arc::new(MembershipChanger::new(leadership.clone())),
-        leases: LeaseKeeper { state: state.clone(), leadership: leadership.clone(), reads: reads.clone() },
+        leases: LeaseKeeper {
+            state: state.clone(),
+            leadership: leadership.clone(),
+            confirmer: confirmer.clone(),
+        },
         disks: DiskMonitor::new(leadership.clone(), quota),
         failures: FailureCounters::default(),
         proposer,
         batcher,
         reads,
+        confirmer,
+        stalls: StallMonitor::new(state.clone()),
+        boot,
         leadership,
     };
-    (Arc::new(components), requests)
+    (Arc::new(components), (requests, confirmations))
 }
 
 /// Starts the background tasks. Changing their order changes the schedule of every simulator seed.
 fn spawn_tasks<E: Env>(
     components: &Arc<Components<E>>,
     membership: MembershipSender,
-    reads: ReadRequests,
+    (reads, confirmations): ReadQueues,
     proposals: ProposalReceiver,
 ) -> Vec<TaskOf<E>> {
     vec![
@@ -236,6 +261,9 @@ fn spawn_tasks<E: Env>(
         spawn(components, |c| async move { c.reads.run(reads).await }),
         spawn(components, |c| async move { c.batcher.run(proposals).await }),
         spawn(components, |c| async move { expiry::run(&c.leadership, &c.proposer).await }),
+        spawn(components, |c| async move { c.confirmer.run(confirmations).await }),
+        spawn(components, |c| async move { c.stalls.run(&c.failures.proposals).await }),
+        spawn(components, |c| async move { clones::run(&c.leadership, c.boot).await }),
     ]
 }
 

@@ -13,13 +13,14 @@ use openraft::{AsyncRuntime, Raft};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use store_api::{LogIndex, Member, MemberId, Term};
+use store_election::Ballot;
 use store_env::{Env, PeerMethod, PeerNet};
 use tokio::sync::oneshot;
 
 use crate::config::ReplicaConfig;
 use crate::election::Election;
 use crate::encoding::raft_types::{Config, StoredMembership};
-use crate::encoding::raft_values::log_index;
+use crate::encoding::raft_values::{log_index, voter_sets};
 use crate::encoding::rpc;
 use crate::storage::Storage;
 use crate::storage::state_machine::StateMachine;
@@ -112,13 +113,13 @@ impl<E: Env> ReplicaState<E> {
         }
     }
 
-    /// Returns the leader's ID, if known. Cheaper than [`Self::leader`], because every write calls it.
-    pub(crate) fn leader_id(&self) -> Option<MemberId> {
+    /// Returns the leader's ID and term, if known. Cheaper than [`Self::leader`], because every write calls it.
+    pub(crate) fn leader_ballot(&self) -> Option<Ballot> {
         let receiver = self.raft.server_metrics();
         let metrics = receiver.borrow_watched();
         let id = metrics.current_leader?;
         let is_member = metrics.membership_config.membership().get_node(&id).is_some();
-        is_member.then_some(MemberId(id))
+        is_member.then_some(Ballot { term: Term(metrics.vote.leader_id.term), member: MemberId(id) })
     }
 
     /// Returns the leader, if known.
@@ -134,6 +135,11 @@ impl<E: Env> ReplicaState<E> {
 
     pub(crate) fn is_leader(&self) -> bool {
         self.leader().is_some_and(|leader| leader.is_self)
+    }
+
+    /// Returns whether this member has voted for itself in `term`, and has neither given up nor voted since.
+    pub(crate) fn may_lead(&self, term: Term) -> bool {
+        self.election.voter.lock().may_lead(term)
     }
 
     /// Returns the current election timeout.
@@ -172,9 +178,7 @@ impl<E: Env> ReplicaState<E> {
 
     /// Returns the voters: one set, or two during joint consensus.
     pub(crate) fn voters(&self) -> Vec<BTreeSet<MemberId>> {
-        let membership = self.membership();
-        let sets = membership.get_joint_config().iter();
-        sets.map(|set| set.iter().copied().map(MemberId).collect()).collect()
+        voter_sets(self.membership().membership())
     }
 
     /// Returns a member's name for logs and errors, or its ID if it has no name.

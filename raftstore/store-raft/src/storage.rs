@@ -24,6 +24,7 @@ use store_log::Log;
 use store_mvcc::{Archive, History, Reader, WatchHub};
 
 use crate::config::ReplicaConfig;
+use crate::encoding::raft_values::stored_position;
 use crate::error::StartError;
 use crate::storage::data_dir::{LOG_DIR, dir_size};
 use crate::storage::feature_gate::FeatureGate;
@@ -98,6 +99,15 @@ impl<E: Env> Storage<E> {
         // Only a restore writes a snapshot before the log, and that snapshot covers a single entry.
         if !has_run_before && covered > store_api::LogIndex(1) {
             return Err(StartError::Damaged(format!("found a snapshot of entry {covered} but no log")));
+        }
+        // A crash has separated the installation of a snapshot from its purge. openraft misses that if the log ends
+        // with an overwritten entry of a later term, and would leave a gap in the log.
+        if let Some(snapshot_end) = found.as_ref().and_then(|(file, _)| file.meta.last_log_id)
+            && recovered.state.last.is_some_and(|last| last.index < covered)
+        {
+            let purged = log.purge(stored_position(&snapshot_end)).await;
+            purged
+                .map_err(|error| StartError::Io { what: "failed to purge the log", source: error.into() })?;
         }
         let has_voted = recovered.state.vote.is_some_and(|vote| vote.term.0 > 0);
         let is_empty = !has_voted && recovered.state.last.is_none() && found.is_none();

@@ -1,6 +1,7 @@
 //! Tests of in-process clusters with real disks and clocks, and a network that can be partitioned.
 
 mod backups;
+mod clones;
 mod cluster;
 mod corruption_check;
 mod damage;

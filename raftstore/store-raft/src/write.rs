@@ -4,7 +4,9 @@
 //! and appends proposals in batches ([`batching`]). Apply drops duplicates with
 //! [`crate::storage::proposal_dedup`].
 
+pub(crate) mod appended;
 pub(crate) mod batching;
 pub(crate) mod forwarded;
 pub(crate) mod propose;
 pub(crate) mod quota;
+pub(crate) mod stall;

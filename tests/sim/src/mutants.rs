@@ -8,7 +8,7 @@ use checker::{Finding, Verdict};
 use store_probes::Mutant;
 
 use crate::options::{SeedOptions, SimOptions};
-use crate::rules::{CONVERGES, DETECTS_LOST_LOG, FENCES, FREES_QUOTA, KEEPS_RUNNING, MAKES_PROGRESS};
+use crate::rules::{CONVERGES, DETECTS_LOST_LOG, FENCES, FREES_QUOTA, KEEPS_RUNNING, THIN_LINKS};
 use crate::verdict::headline;
 use crate::{campaign, run_seeds};
 
@@ -22,7 +22,7 @@ const STORE_LEASES: &str = "store leases expire on time";
 const WATCHES: &str = "watches are ordered and gap-free";
 
 /// Each mutant, its rule, and text that the violation must contain if the rule can be broken in unrelated ways.
-const MUTANTS: [(Mutant, &str, &str); 24] = [
+const MUTANTS: [(Mutant, &str, &str); 28] = [
     (Mutant::AckBeforeFsync, LINEARIZABLE, ""),
     (Mutant::RecoverySkipsFsync, KEEPS_RUNNING, "WAL is corrupt"),
     (Mutant::RecoveryTrustsPageCache, KEEPS_RUNNING, "WAL is corrupt"),
@@ -40,6 +40,10 @@ const MUTANTS: [(Mutant, &str, &str); 24] = [
     (Mutant::FenceIgnored, FENCES, ""),
     (Mutant::ReusedReadIndex, LINEARIZABLE, "a response was older"),
     (Mutant::ReadIndexWithoutQuorum, LINEARIZABLE, "a response was older"),
+    (Mutant::OldAnswerConfirmsRead, LINEARIZABLE, "a response was older"),
+    (Mutant::OldAnswerRenewsLease, LEADER_LEASES, ""),
+    (Mutant::RenewalWithoutLeaderLease, STORE_LEASES, "early"),
+    (Mutant::TimeoutIgnoresSize, THIN_LINKS, ""),
     (Mutant::LeaseWithoutQuorum, LEADER_LEASES, ""),
     (Mutant::TimeoutIgnoresLatency, STORE_LEASES, "outlived"),
     (Mutant::LapseResetsDeadlines, STORE_LEASES, "outlived"),

@@ -1,9 +1,12 @@
 //! Checks that fixed and fresh seeds pass, that seeds are deterministic, and that mutants are caught.
 
 use std::io::Write;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sim::{Coverage, DiskMutant, SeedOptions, SimOptions, Verdict};
+
+/// The time for which every run of the tests tries seeds that no run has tried before.
+const FRESH_SEEDS_TIME: Duration = Duration::from_secs(30);
 
 /// Returns options with a shorter run than `xebec sim`'s default, because these tests run on every change.
 fn options() -> SeedOptions {
@@ -34,12 +37,14 @@ fn first_seeds_pass_and_reach_the_main_paths() {
 /// A failure here is a defect in the store, not a flaky test: the message has the command that replays it.
 #[test]
 fn fresh_seeds_pass() {
-    let first_seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set").as_secs();
+    let first_seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set").as_secs() * 1000;
     // Write to the stream itself, because the test harness hides what a passing test prints.
     writeln!(std::io::stderr(), "fresh simulator seeds start at {first_seed}").expect("stderr is open");
-    let options = SimOptions { first_seed, seeds: 4, seed: options(), ..SimOptions::default() };
-    let (verdict, out) = run(&options);
-    assert_eq!(verdict, Verdict::Pass, "{out}");
+    let started = Instant::now();
+    for first_seed in (first_seed..).step_by(2).take_while(|_| started.elapsed() < FRESH_SEEDS_TIME) {
+        let (verdict, out) = run(&SimOptions { first_seed, seeds: 2, ..SimOptions::default() });
+        assert_eq!(verdict, Verdict::Pass, "{out}");
+    }
 }
 
 #[test]

@@ -195,6 +195,7 @@ impl Store for TestStore {
             election_millis: 450,
             needed_election_millis: 0,
             no_leader: None,
+            write_stall: None,
             counters: store_api::metrics::StoreCounters::default(),
             matched: Vec::new(),
         }

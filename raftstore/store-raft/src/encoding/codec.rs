@@ -51,6 +51,11 @@ pub(crate) fn decode<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> Result<T, 
     options().deserialize(rest).map_err(|error| CodecError::Malformed(error.to_string()))
 }
 
+/// Decodes the leading fields of the output of [`encode`], and ignores the rest.
+pub(crate) fn decode_prefix<T: DeserializeOwned>(known: u8, bytes: &[u8]) -> Option<T> {
+    options().allow_trailing_bytes().deserialize(bytes.strip_prefix(&[known])?).ok()
+}
+
 fn options() -> impl Options {
     bincode::DefaultOptions::new().with_varint_encoding().with_limit(MESSAGE_BYTES_MAX)
 }

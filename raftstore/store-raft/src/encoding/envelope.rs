@@ -87,6 +87,12 @@ impl Envelope {
 }
 
 impl Proposal {
+    /// Returns the ID of a single proposal without a timestamp, and does not decode its command.
+    pub(crate) fn id(&self) -> Option<ProposalId> {
+        let (_feature_level, id): (u32, ProposalId) = codec::decode_prefix(PROPOSAL, &self.bytes)?;
+        Some(id)
+    }
+
     /// Returns this proposal prefixed with the time at which the leader appended it.
     pub(crate) fn stamped(&self, at: WrittenAt) -> Proposal {
         let mut bytes = stamp(STAMPED, at, self.bytes.len());

@@ -4,7 +4,7 @@
 //! openraft numbers log entries from 0 and the store from 1. This is the only module that converts between
 //! the two.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
@@ -181,4 +181,9 @@ impl StoredMembershipWire {
             )),
         }
     }
+}
+
+/// Returns the voters of `membership`: one set, or several during joint consensus.
+pub(crate) fn voter_sets(membership: &Membership) -> Vec<BTreeSet<MemberId>> {
+    membership.get_joint_config().iter().map(|set| set.iter().copied().map(MemberId).collect()).collect()
 }

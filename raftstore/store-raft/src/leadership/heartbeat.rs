@@ -130,6 +130,7 @@ impl<'a, E: Env> Sender<'a, E> {
         }
         let Ok(Verdict { promised_ms, sync_latency_ms }) = verdict else { return };
         if let (Some(term), Ok(promised_ms)) = (led, promised_ms) {
+            let sent = if Mutant::OldAnswerRenewsLease.is_active() { situation.now } else { sent };
             election.voter.lock().record_promise(term, from, sent, Duration::from_millis(promised_ms.into()));
         }
         self.is_removed |= promised_ms == Err(Refusal::SenderRemoved);
@@ -140,16 +141,11 @@ impl<'a, E: Env> Sender<'a, E> {
 
     fn send_heartbeats(&mut self, now: BootInstant, term: Term, timeout: Duration) {
         let state = &*self.leadership.state;
-        let lease_left =
-            self.leadership.lease_held(now).map(|(_, until)| until.since(now)).unwrap_or_default();
         let membership = state.membership();
         for (id, peer) in membership.nodes() {
-            let introduced =
-                || state.election.voter.lock().introduced(term, MemberId(*id)).map(Addressee::Introduced);
-            let Some(to) = peer.incarnation.map(Addressee::Named).or_else(introduced) else { continue };
-            let heartbeat =
-                Heartbeat { to, term, timeout_ms: millis(timeout), lease_left_ms: millis(lease_left) };
-            self.call(MemberId(*id), peer, Some(term), rpc::encode(&heartbeat));
+            if let Some(heartbeat) = message(self.leadership, MemberId(*id), peer, term, timeout) {
+                self.call(MemberId(*id), peer, Some(term), rpc::encode(&heartbeat));
+            }
         }
         let is_due = now >= self.raft_heartbeat_due;
         if is_due {
@@ -202,11 +198,29 @@ impl<'a, E: Env> Sender<'a, E> {
     }
 }
 
+/// Returns the heartbeat with which the leader of `term` asks member `id` for a promise of `timeout`, or `None` if
+/// the incarnation of that member is not known yet.
+pub(crate) fn message<E: Env>(
+    leadership: &Leadership<E>,
+    id: MemberId,
+    peer: &Peer,
+    term: Term,
+    timeout: Duration,
+) -> Option<Heartbeat> {
+    let (state, now) = (&leadership.state, leadership.state.env.now());
+    let to = match peer.incarnation {
+        Some(named) => Addressee::Named(named),
+        None => Addressee::Introduced(state.election.voter.lock().introduced(term, id)?),
+    };
+    let lease_left = leadership.lease_held(now).map(|(_, until)| until.since(now)).unwrap_or_default();
+    Some(Heartbeat { to, term, timeout_ms: millis(timeout), lease_left_ms: millis(lease_left) })
+}
+
 /// Starts an election. The monitor notices if openraft has stopped.
 async fn campaign<E: Env>(leadership: &Leadership<E>) {
     let state = &leadership.state;
     if let Some(term) = leadership.raft_leads() {
-        if state.election.voter.lock().may_lead(term) {
+        if state.may_lead(term) {
             return;
         }
         // Nobody took over after this leader gave up. openraft lets it step down only by voting in a later term.

@@ -4,17 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::errors::{LinearizableReadError, RaftError};
-use openraft::raft::linearizable_read::LinearizerOption;
-use openraft::{AsyncRuntime, ReadPolicy};
+use openraft::AsyncRuntime;
 use store_api::{Consistency, LogIndex, ReadError, Revision};
 use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
 use store_probes::Mutant;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::deadline::{Deadline, RETRY_DELAY};
-use crate::encoding::raft_values::log_index;
 use crate::encoding::rpc::{self, ReadIndexReply};
+use crate::read::confirmation::Confirmer;
 use crate::read::local::stopped_error;
 use crate::state::ReplicaState;
 
@@ -45,14 +43,15 @@ pub(crate) type ReadRequests = mpsc::Receiver<oneshot::Sender<RoundResult>>;
 /// Makes reads wait until the local state is as recent as they require.
 pub(crate) struct ReadBarrier<E: Env> {
     state: Arc<ReplicaState<E>>,
+    confirmer: Arc<Confirmer<E>>,
     reads: ReadQueue,
 }
 
 impl<E: Env> ReadBarrier<E> {
     /// Returns the barrier and the queue to pass to [`Self::run`].
-    pub(crate) fn new(state: Arc<ReplicaState<E>>) -> (Self, ReadRequests) {
+    pub(crate) fn new(state: Arc<ReplicaState<E>>, confirmer: Arc<Confirmer<E>>) -> (Self, ReadRequests) {
         let (reads, requests) = mpsc::channel(QUEUE_MAX);
-        (ReadBarrier { state, reads }, requests)
+        (ReadBarrier { state, confirmer, reads }, requests)
     }
 
     /// Waits until the local state satisfies `consistency` and returns its revision.
@@ -144,7 +143,7 @@ impl<E: Env> ReadBarrier<E> {
         let leader = self.state.leader().ok_or(RoundError::NoLeader)?;
         let name = || self.state.member_name(leader.member.id);
         let reply = if leader.is_self {
-            self.read_index_as_leader().await
+            self.confirmer.read_index().await
         } else {
             // The leader's round may take one election timeout, and the call a third of one.
             let timeout = self.state.election_timeout() * 3 / 2;
@@ -157,23 +156,6 @@ impl<E: Env> ReadBarrier<E> {
             ReadIndexReply::At(index) => Ok(index),
             ReadIndexReply::NotLeader => Err(RoundError::NotLeader(name())),
             ReadIndexReply::NoQuorum(reason) => Err(RoundError::Unconfirmed(reason)),
-        }
-    }
-
-    /// Returns the read index if this member is the leader.
-    pub(crate) async fn read_index_as_leader(&self) -> ReadIndexReply {
-        if Mutant::ReadIndexWithoutQuorum.is_active() && self.state.is_leader() {
-            return ReadIndexReply::At(self.state.committed());
-        }
-        let round =
-            LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.state.election_timeout());
-        match self.state.raft.get_read_log_id(round).await {
-            Ok((read, _)) => ReadIndexReply::At(log_index(read.index())),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => ReadIndexReply::NotLeader,
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                ReadIndexReply::NoQuorum("the leader cannot reach a majority of the members".to_owned())
-            }
-            Err(error) => ReadIndexReply::NoQuorum(error.to_string()),
         }
     }
 }

@@ -9,6 +9,7 @@
 //! | `promise` | the longest election timeout that the member has promised a leader to honor |
 //! | `quarantine` | present if the member diverged or lost its data, and must not start again |
 //! | `contradicted` | present if the cluster lost entries that this member has committed |
+//! | `cloned` | present if another process was running as the same member |
 //! | `removed` | present if the member was removed from the cluster |
 
 use std::io;
@@ -197,6 +198,14 @@ pub(crate) async fn mark_removed<E: Env>(env: &E, explanation: &str) -> io::Resu
     replace(env, REMOVED, explanation.into()).await
 }
 
+/// The marker of a copy of a member that is running elsewhere. It contains the explanation.
+const CLONED: &str = "cloned";
+
+/// Writes the marker that prevents a copy of another member's directory from starting.
+pub(crate) async fn mark_cloned<E: Env>(env: &E, explanation: &str) -> io::Result<()> {
+    replace(env, CLONED, explanation.into()).await
+}
+
 /// Fails if the directory has a marker that prevents a start.
 pub(crate) async fn check_markers<E: Env>(env: &E) -> Result<(), StartError> {
     if let Some(explanation) = read_marker(env, CONTRADICTED).await? {
@@ -204,6 +213,9 @@ pub(crate) async fn check_markers<E: Env>(env: &E) -> Result<(), StartError> {
     }
     if let Some(explanation) = read_marker(env, REMOVED).await? {
         return Err(StartError::Removed(explanation));
+    }
+    if let Some(explanation) = read_marker(env, CLONED).await? {
+        return Err(StartError::Cloned(explanation));
     }
     check_quarantine(env).await
 }

@@ -229,6 +229,15 @@ pub(crate) async fn initialize<E: Env>(log: &Log<E>, membership: Membership) -> 
     log.flush().await
 }
 
+/// Returns whether the log is known to have, or to have had, an entry at `position`.
+pub(crate) async fn contains<E: Env>(log: &Log<E>, position: PositionWire) -> bool {
+    let found = match log.entries(position.index, LogIndex(position.index.0 + 1), 0).await {
+        Ok(entries) => entries.first().map(|entry| entry.position),
+        Err(_) => log.state().purged,
+    };
+    found.is_some_and(|found| (found.term, found.index) == (position.term, position.index))
+}
+
 /// Returns the position of the last entry.
 pub(crate) fn last_position<E: Env>(log: &Log<E>) -> Option<PositionWire> {
     log.state().last.map(|last| PositionWire { term: last.term, index: last.index })

@@ -149,6 +149,11 @@ impl Progress {
         Pending { progress: self, sequence, result }
     }
 
+    /// Returns the sequence numbers of the proposals waiting for a result.
+    pub(crate) fn waiting_sequences(&self) -> Vec<u64> {
+        self.inner.lock().proposals.keys().copied().collect()
+    }
+
     /// Returns the number of proposals waiting for a result.
     pub(crate) fn waiting(&self) -> u64 {
         self.inner.lock().proposals.len() as u64

@@ -15,7 +15,7 @@ use store_env::Env;
 use store_mvcc::{Archive, Effect, LeaseChange, Mvcc, Pin, StoreLease, View, WatchHub, Written};
 use store_probes::{Mutant, Probe};
 
-use crate::encoding::envelope::{BATCHED_LEVEL, Envelope, PROPOSAL_TARGET, STAMPED_LEVEL};
+use crate::encoding::envelope::{BATCHED_LEVEL, Envelope, PROPOSAL_TARGET, ProposalId, STAMPED_LEVEL};
 use crate::encoding::raft_types::{
     Config, Entry, Membership, Proposal, RaftLogId, Snapshot, SnapshotMeta, StoredMembership,
 };
@@ -69,6 +69,12 @@ pub(crate) struct ApplyContext {
 pub(crate) struct LatestSnapshot(Arc<Mutex<Option<SnapshotFile>>>);
 
 impl LatestSnapshot {
+    /// Returns the index of the last entry that the snapshot covers, or zero if there is none.
+    pub(crate) fn index(&self) -> LogIndex {
+        let last = self.0.lock().as_ref().and_then(|file| file.meta.last_log_id);
+        last.map_or(LogIndex(0), |last| log_index(last.index))
+    }
+
     pub(crate) fn get(&self) -> Option<SnapshotFile> {
         self.0.lock().clone()
     }
@@ -392,6 +398,11 @@ impl<E: Env> RaftStateMachine<Config<E>> for StateMachine<E> {
             tracing::info!(applied = applied.0, bytes = file.sum.bytes, "installed snapshot from the leader");
         }
         self.latest_snapshot.offer(file);
+        // This member will never apply its own proposals that the snapshot covers.
+        let (boot, progress) = (self.context.boot, &self.context.progress);
+        progress.deliver(progress.waiting_sequences().into_iter().filter_map(|sequence| {
+            Some((sequence, ApplyResult::Seen(self.extra.window.seen(ProposalId { boot, sequence })?)))
+        }));
         self.advance(0);
         Ok(())
     }

@@ -8,12 +8,12 @@ use openraft::AsyncRuntime;
 use store_api::{LeaseTtl, StoreLeaseId, Term, WriteError};
 use store_env::{Env, PeerMethod, PeerNet};
 use store_mvcc::StoreLease;
-use store_probes::Probe;
+use store_probes::{Mutant, Probe};
 
 use crate::deadline::{Deadline, RETRY_DELAY};
 use crate::encoding::rpc::{self, Forward, KeepAliveReply, LeaseTtlReply, ReadIndexReply};
 use crate::leadership::status::Leadership;
-use crate::read::linearizable::ReadBarrier;
+use crate::read::confirmation::Confirmer;
 use crate::state::ReplicaState;
 
 /// The result of looking up a store lease.
@@ -28,7 +28,7 @@ enum Lookup {
 pub(crate) struct LeaseKeeper<E: Env> {
     pub(crate) state: Arc<ReplicaState<E>>,
     pub(crate) leadership: Arc<Leadership<E>>,
-    pub(crate) reads: Arc<ReadBarrier<E>>,
+    pub(crate) confirmer: Arc<Confirmer<E>>,
 }
 
 impl<E: Env> LeaseKeeper<E> {
@@ -91,7 +91,7 @@ impl<E: Env> LeaseKeeper<E> {
     async fn look_up(&self, id: StoreLeaseId) -> Lookup {
         for after_barrier in [false, true] {
             if after_barrier {
-                let ReadIndexReply::At(index) = self.reads.read_index_as_leader().await else {
+                let ReadIndexReply::At(index) = self.confirmer.read_index().await else {
                     return Lookup::NotLeader;
                 };
                 let deadline = Deadline::<E>::after(self.state.election_timeout());
@@ -100,13 +100,11 @@ impl<E: Env> LeaseKeeper<E> {
                     return Lookup::NotLeader;
                 };
             }
-            let applied_in = self.state.storage.progress.term_start().term;
-            let Some((term, _)) = self.leadership.lease_held(self.state.env.now()) else {
-                return Lookup::NotLeader;
-            };
-            if applied_in != term {
-                return Lookup::NotLeader;
+            let mut term = self.leadership.serving_term(self.state.env.now());
+            if Mutant::RenewalWithoutLeaderLease.is_active() {
+                term = self.leadership.raft_leads();
             }
+            let Some(term) = term else { return Lookup::NotLeader };
             if let Some(lease) = self.state.storage.reader.view().lease(id) {
                 return Lookup::Tracked(term, lease);
             }

@@ -36,6 +36,8 @@ struct Network {
 #[derive(Clone)]
 pub(crate) struct LocalNet {
     me: MemberId,
+    /// Whether the calls to `me` reach this endpoint.
+    has_address: bool,
     network: Arc<Mutex<Network>>,
 }
 
@@ -48,7 +50,12 @@ impl Debug for LocalNet {
 impl LocalNet {
     /// Returns a network without peers.
     pub(crate) fn alone() -> LocalNet {
-        LocalNet { me: MemberId(1), network: Arc::default() }
+        LocalNet { me: MemberId(1), has_address: true, network: Arc::default() }
+    }
+
+    /// Returns an endpoint that calls in the same member's name, but that no peer can reach.
+    pub(crate) fn at_another_address(self) -> LocalNet {
+        LocalNet { has_address: false, ..self }
     }
 
     fn service(&self, to: MemberId) -> Option<Arc<dyn PeerService>> {
@@ -75,8 +82,9 @@ impl PeerNet for LocalNet {
     }
 
     fn serve(&self, service: Arc<dyn PeerService>) {
-        let mut network = self.network.lock();
-        network.services.insert(self.me, service);
+        if self.has_address {
+            self.network.lock().services.insert(self.me, service);
+        }
     }
 }
 
@@ -181,7 +189,7 @@ impl Cluster {
     }
 
     pub(crate) fn net(&self, id: u64) -> LocalNet {
-        LocalNet { me: MemberId(id), network: self.network.clone() }
+        LocalNet { me: MemberId(id), has_address: true, network: self.network.clone() }
     }
 
     /// Starts a member on its data directory.

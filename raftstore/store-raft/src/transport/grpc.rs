@@ -1,7 +1,7 @@
 //! The production peer transport: gRPC over mutual TLS. The etcd counterpart is `rafthttp`.
 //!
-//! There are two HTTP/2 connections to each peer, one for small and one for large messages, so that a
-//! heartbeat never waits behind a megabyte of entries.
+//! There is one HTTP/2 connection to each peer for each [`store_env::Lane`], so that a heartbeat never waits behind
+//! entries.
 //!
 //! Both ends authenticate. Masters use a certificate from the peer CA whose only name is the [`peer_name`] of
 //! their member ID; see [`PeerAuth`] for the alternatives. A call whose claimed sender differs from its

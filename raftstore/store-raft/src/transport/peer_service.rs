@@ -22,17 +22,18 @@ use crate::encoding::raft_types::{Proposal, RaftLogId};
 use crate::encoding::raft_values::{PositionWire, VoteWire, incarnations};
 use crate::encoding::rpc::{
     self, Append, AppendReply, ClusterInfo, EntryWire, Forward, ForwardReply, KeepAliveReply, LeaseTtlReply,
-    MembershipCall, MembershipReply, SnapshotChunk, StatusReply, Transfer, TransferReply, VoteCall,
-    VoteReply, refused,
+    MembershipCall, MembershipReply, ReadIndexReply, SnapshotChunk, StatusReply, Transfer, TransferReply,
+    VoteCall, VoteReply, refused,
 };
 use crate::leadership::heartbeat;
 use crate::maintenance::{contradiction, corruption_check};
+use crate::membership::clones;
 use crate::storage::log_store::last_position;
 use crate::transport::grpc::ANONYMOUS;
 use crate::transport::snapshot_receiver::SnapshotReceiver;
 
 /// Upper bound on the timeout of a forwarded write.
-const FORWARD_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+const FORWARD_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Interval at which an append that overtook its predecessor looks for it.
 const REORDER_POLL: Duration = Duration::from_millis(1);
 
@@ -100,7 +101,14 @@ impl<E: Env> PeerService for PeerHandler<E> {
                 Forward::KeepAlive(id) => Ok(rpc::encode(&replica.leases.keep_alive_as_leader(id).await)),
                 Forward::LeaseTtl(id) => Ok(rpc::encode(&replica.leases.lease_ttl_as_leader(id).await)),
             },
-            PeerMethod::ReadIndex => Ok(rpc::encode(&replica.reads.read_index_as_leader().await)),
+            PeerMethod::ReadIndex => Ok(rpc::encode(&read_index(&replica, from).await)),
+            PeerMethod::Identify => Ok(rpc::encode(
+                &clones::identify(&replica.state, replica.boot, rpc::decode_call(&body)?).await,
+            )),
+            PeerMethod::Stall => {
+                replica.stalls.record_notice(from, rpc::decode_call(&body)?);
+                Ok(rpc::encode(&()))
+            }
             PeerMethod::Status => Ok(rpc::encode(&status(&replica))),
             PeerMethod::StateHash => {
                 let reply = corruption_check::state_hash(&replica.state, rpc::decode_call(&body)?).await;
@@ -168,6 +176,8 @@ fn reject_non_member<E: Env>(
         | PeerMethod::Status
         | PeerMethod::StateHash
         | PeerMethod::DiskHealth
+        | PeerMethod::Identify
+        | PeerMethod::Stall
         | PeerMethod::PreVote => None,
     })
 }
@@ -203,6 +213,13 @@ async fn append<E: Env>(
     call: Append,
 ) -> Result<AppendReply, PeerCallError> {
     check_sender(from, call.vote)?;
+    // openraft can purge entries while it reads them for a request, and does not check what it receives.
+    let first = call.previous.map_or(1, |previous| previous.index.0.saturating_add(1));
+    if call.entries.first().is_some_and(|entry| entry.at.index.0 != first) {
+        return Err(refused("the entries do not follow the previous one"));
+    }
+    // openraft reads the two separately, so a leader that is elected again can pair its old vote with a new commit.
+    let committed = call.committed.filter(|committed| committed.term <= call.vote.term);
     let positions: Vec<_> =
         call.previous.into_iter().chain(call.entries.iter().map(|entry| entry.at)).collect();
     check_leader(replica, call.to, call.vote, positions.into_iter()).await?;
@@ -218,7 +235,7 @@ async fn append<E: Env>(
         vote: call.vote.vote(),
         prev_log_id: call.previous.map(PositionWire::log_id),
         entries: entries.map_err(|error| refused(format!("failed to decode entry: {error}")))?,
-        leader_commit: call.committed.map(PositionWire::log_id),
+        leader_commit: committed.map(PositionWire::log_id),
     };
     let response =
         replica.state.raft.append_entries(request).await.map_err(|error| refused(error.to_string()))?;
@@ -301,6 +318,18 @@ async fn transfer<E: Env>(
     })
 }
 
+/// Serves a follower's request for a read index.
+async fn read_index<E: Env>(replica: &Components<E>, from: MemberId) -> ReadIndexReply {
+    let reply = replica.confirmer.read_index().await;
+    if let ReadIndexReply::At(index) = reply
+        && replica.forwarded.record_read(from, index)
+    {
+        // The read waits until the follower learns of this commit index, which may be held back for the next entries.
+        replica.state.raft.trigger().heartbeat().await.ok();
+    }
+    reply
+}
+
 /// Proposes a write forwarded by a follower.
 async fn propose_forwarded<E: Env>(
     replica: &Components<E>,
@@ -310,7 +339,7 @@ async fn propose_forwarded<E: Env>(
 ) -> ForwardReply {
     let in_flight = replica.forwarded.register(from);
     let wait = Duration::from_millis(timeout_ms).min(FORWARD_TIMEOUT_MAX);
-    let reply = Deadline::<E>::after(wait).limit(replica.batcher.submit(proposal)).await;
+    let reply = Deadline::<E>::after(wait).limit(replica.batcher.submit_forwarded(proposal)).await;
     if let Some(ForwardReply::Applied(at)) = &reply {
         in_flight.completed(*at);
     }

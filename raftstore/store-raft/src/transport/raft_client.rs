@@ -1,5 +1,8 @@
-//! Outgoing Raft RPCs: openraft's network traits, implemented over [`PeerNet`].
+//! Outgoing Raft RPCs: openraft's network traits, implemented over [`store_env::PeerNet`].
 
+mod probing;
+
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::task::{Poll, ready};
@@ -16,16 +19,18 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use store_api::{LogIndex, Member, MemberId, Term};
 use store_election::{Addressee, Timer};
-use store_env::{DiskFile, Env, PeerCallError, PeerMethod, PeerNet};
+use store_env::{DiskFile, Env, PeerCallError, PeerMethod};
+use store_log::Log;
 use store_probes::{Mutant, Probe};
 
 use crate::config::ReplicaConfig;
 use crate::deadline::Deadline;
-use crate::election::{Election, PIPELINE_DEPTH};
+use crate::election::{Election, PIPELINE_BYTES, PIPELINE_DEPTH};
 use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
 use crate::encoding::rpc::{
@@ -35,6 +40,8 @@ use crate::encoding::rpc::{
 use crate::leadership::monitor::MembershipSender;
 use crate::storage::progress::Progress;
 use crate::storage::snapshots::{SnapshotData, SnapshotStore};
+use crate::storage::state_machine::LatestSnapshot;
+use crate::transport::backlog::Backlog;
 use crate::write::batching::ProposalQueue;
 use crate::write::forwarded::ForwardedWrites;
 
@@ -57,6 +64,10 @@ pub(crate) struct ClientContext<E: Env> {
     pub(crate) env: E,
     pub(crate) config: Arc<ReplicaConfig>,
     pub(crate) snapshots: SnapshotStore<E>,
+    pub(crate) latest_snapshot: LatestSnapshot,
+    pub(crate) log: Log<E>,
+    /// The last entry of each member that has answered this member's latest request for votes, by term and member.
+    pub(crate) logs_of_voters: Mutex<BTreeMap<(Term, MemberId), PositionWire>>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) membership: MembershipSender,
     pub(crate) election: Arc<Election>,
@@ -75,13 +86,22 @@ pub(crate) struct RaftClient<E: Env> {
     id: MemberId,
     /// The peer as the membership had it when openraft created this client.
     peer: Peer,
+    backlog: Backlog,
+    /// The index up to which the peer's log is known to equal the leader's; see [`probing`].
+    shared_prefix: Mutex<Option<LogIndex>>,
 }
 
 impl<E: Env> RaftNetworkFactory<Config<E>> for RaftClients<E> {
     type Network = RaftClient<E>;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> RaftClient<E> {
-        RaftClient { context: self.context.clone(), id: MemberId(target), peer: node.clone() }
+        RaftClient {
+            context: self.context.clone(),
+            id: MemberId(target),
+            peer: node.clone(),
+            backlog: Backlog::default(),
+            shared_prefix: Mutex::default(),
+        }
     }
 }
 
@@ -100,8 +120,10 @@ impl<E: Env> RaftClient<E> {
         message: &Q,
         timeout: Duration,
     ) -> Result<A, PeerCallError> {
-        let reply =
-            self.context.env.net().call(&self.address(), method, rpc::encode(message), timeout).await?;
+        let reply = self
+            .backlog
+            .call(self.context.env.net(), &self.address(), method, rpc::encode(message), timeout)
+            .await?;
         rpc::decode_reply(&reply)
     }
 
@@ -131,12 +153,11 @@ impl<E: Env> RaftClient<E> {
         &self,
         rpc: AppendEntriesRequest<Config<E>>,
         is_pipelined: bool,
-    ) -> Result<AppendEntriesResponse<Config<E>>, RPCError<Config<E>>> {
+    ) -> Result<AppendEntriesResponse<Config<E>>, PeerCallError> {
         let timeout = self.timeout(!rpc.entries.is_empty());
-        let failed = |error| self.failed(error, RPCTypes::AppendEntries, timeout);
         let vote = VoteWire::of(&rpc.vote);
         let append = Append {
-            to: self.addressee(vote.term).await.map_err(failed)?,
+            to: self.addressee(vote.term).await?,
             vote,
             previous: rpc.prev_log_id.as_ref().map(PositionWire::of),
             entries: rpc.entries.iter().map(EntryWire::of).collect(),
@@ -145,11 +166,16 @@ impl<E: Env> RaftClient<E> {
         };
         let reply = match self.call(PeerMethod::Append, &append, timeout).await {
             Err(_) if Mutant::SubQuorumCommit.is_active() && !rpc.entries.is_empty() => AppendReply::Success,
-            replied => replied.map_err(failed)?,
+            replied => replied?,
         };
         Ok(match reply {
             AppendReply::Success => AppendEntriesResponse::Success,
-            AppendReply::Conflict => AppendEntriesResponse::Conflict,
+            AppendReply::Conflict => {
+                // A follower can lose entries that it had not synced when it named them.
+                let previous = append.previous.map_or(LogIndex(0), |previous| previous.index);
+                self.shared_prefix.lock().take_if(|shared| previous <= *shared);
+                AppendEntriesResponse::Conflict
+            }
             AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.vote()),
         })
     }
@@ -162,15 +188,17 @@ impl<E: Env> RaftClient<E> {
     ) -> impl Stream<Item = Appended<E>> + Send + 's {
         let mut requests = requests.fuse();
         let mut in_flight = FuturesOrdered::new();
-        let mut has_failed = false;
+        let (mut bytes_in_flight, mut is_first, mut has_failed) = (0, true, false);
+        let mut first_missed_snapshot = None;
         stream::poll_fn(move |context| {
             if has_failed {
                 return Poll::Ready(None);
             }
-            let has_room = |count| {
-                count == 0 || (count < PIPELINE_DEPTH && self.context.election.pipeline_spacing().is_some())
+            let has_room = |count, bytes| {
+                let is_within_limits = count < PIPELINE_DEPTH && bytes < PIPELINE_BYTES;
+                count == 0 || (is_within_limits && self.context.election.pipeline_spacing().is_some())
             };
-            while has_room(in_flight.len())
+            while has_room(in_flight.len(), bytes_in_flight)
                 && let Poll::Ready(Some(request)) = requests.poll_next_unpin(context)
             {
                 let is_pipelined = !in_flight.is_empty();
@@ -179,17 +207,48 @@ impl<E: Env> RaftClient<E> {
                 }
                 let previous = request.prev_log_id;
                 let last = request.entries.last().map(|entry| entry.log_id).or(previous);
+                let is_probe = std::mem::take(&mut is_first);
+                let sent = previous.map_or(LogIndex(0), |previous| log_index(previous.index));
+                let needs_snapshot = !is_probe && self.is_too_far_behind(sent, &mut first_missed_snapshot);
+                let bytes = payload_bytes::<E>(&request);
+                bytes_in_flight += bytes;
                 in_flight.push_back(async move {
-                    Ok(self.append(request, is_pipelined).await?.into_stream_result(previous, last))
+                    let response = if needs_snapshot {
+                        Err(rpc::refused("the follower is too far behind for the log"))
+                    } else if is_probe {
+                        Box::pin(self.probe(request)).await
+                    } else {
+                        self.append(request, is_pipelined).await
+                    };
+                    (bytes, response.map(|response| response.into_stream_result(previous, last)))
                 });
             }
-            let result: Option<Appended<E>> = ready!(in_flight.poll_next_unpin(context));
-            if result.is_none() && !requests.is_done() {
-                return Poll::Pending;
-            }
-            has_failed = !matches!(result, Some(Ok(Ok(_))));
-            Poll::Ready(result)
+            let Some((bytes, result)) = ready!(in_flight.poll_next_unpin(context)) else {
+                return if requests.is_done() { Poll::Ready(None) } else { Poll::Pending };
+            };
+            bytes_in_flight -= bytes;
+            has_failed = !matches!(result, Ok(Ok(_)));
+            Poll::Ready(Some(result.map_err(|error| self.append_failed(error))))
         })
+    }
+
+    /// Returns whether a stream that has sent the entries up to `sent` must end, so that openraft sends a snapshot.
+    ///
+    /// openraft purges no entry that a stream has yet to send, so a link that is slower than the writes would fill
+    /// the leader's disk. A stream therefore ends once it is two snapshots behind. `first_missed` is the earlier one.
+    fn is_too_far_behind(&self, sent: LogIndex, first_missed: &mut Option<LogIndex>) -> bool {
+        let latest = self.context.latest_snapshot.index();
+        first_missed.take_if(|missed| *missed <= sent);
+        if latest <= sent {
+            return false;
+        }
+        // openraft can also forget a running stream and purge its entries. The stream would never end by itself.
+        let is_purged = self.context.log.state().purged.is_some_and(|purged| purged.index > sent);
+        is_purged || *first_missed.get_or_insert(latest) < latest
+    }
+
+    fn append_failed(&self, error: PeerCallError) -> RPCError<Config<E>> {
+        self.failed(error, RPCTypes::AppendEntries, self.timeout(true))
     }
 
     fn failed(&self, error: PeerCallError, action: RPCTypes, timeout: Duration) -> RPCError<Config<E>> {
@@ -312,14 +371,18 @@ fn delay_spare_follower<E: Env>(
             E::Runtime::sleep(SPARE_WAIT).await;
         }
         let request = requests.next().await?;
-        let bytes = request.entries.iter().map(|entry| match &entry.payload {
-            Payload::Normal(proposal) => proposal.bytes.len(),
-            Payload::Blank | Payload::Membership(_) => 0,
-        });
-        let last = request.entries.last().filter(|_| bytes.sum::<usize>() < FULL_MESSAGE_BYTES);
+        let last = request.entries.last().filter(|_| payload_bytes::<E>(&request) < FULL_MESSAGE_BYTES);
         let last = last.map(|last| log_index(last.log_id.index));
         Some((request, (requests, was_spare, last)))
     })
+}
+
+fn payload_bytes<E: Env>(request: &AppendEntriesRequest<Config<E>>) -> usize {
+    let sizes = request.entries.iter().map(|entry| match &entry.payload {
+        Payload::Normal(proposal) => proposal.bytes.len(),
+        Payload::Blank | Payload::Membership(_) => 0,
+    });
+    sizes.sum()
 }
 
 /// The result of one request in an append stream.
@@ -355,7 +418,7 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
         rpc: AppendEntriesRequest<Config<E>>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Config<E>>, RPCError<Config<E>>> {
-        self.append(rpc, false).await
+        self.append(rpc, false).await.map_err(|error| self.append_failed(error))
     }
 
     async fn vote(
@@ -374,6 +437,11 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
             .call(PeerMethod::Vote, &call, timeout)
             .await
             .map_err(|error| self.failed(error, RPCTypes::Vote, timeout))?;
+        if let Some(last) = reply.last {
+            let mut logs = self.context.logs_of_voters.lock();
+            logs.retain(|(term, _), _| *term >= call.vote.term);
+            logs.insert((call.vote.term, self.id), last);
+        }
         Ok(VoteResponse {
             vote: reply.vote.vote(),
             vote_granted: reply.granted,

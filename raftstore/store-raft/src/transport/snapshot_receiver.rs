@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
 use store_api::MemberId;
 use store_env::{Env, PeerCallError};
 use store_probes::Mutant;
@@ -15,6 +16,7 @@ use crate::encoding::raft_values::{PositionWire, VoteWire};
 use crate::encoding::rpc::{SnapshotChunk, SnapshotReply, refused};
 use crate::maintenance::contradiction;
 use crate::state::ReplicaState;
+use crate::storage::log_store;
 use crate::storage::snapshots::IncomingSnapshot;
 
 /// Receives one snapshot at a time.
@@ -78,7 +80,7 @@ async fn store_chunk<E: Env>(
     let restarts = Mutant::SnapshotTransferRestarts.is_active() && chunk.offset == 0;
     let mut transfer = match current.take_if(|transfer| transfer.is(from, &chunk) && !restarts) {
         Some(transfer) => transfer,
-        None if is_installed(state, &chunk) => return Ok(SnapshotReply::Installed(chunk.vote)),
+        None if is_installed(state, &chunk) => return acknowledge(state, chunk.vote).await,
         None if chunk.offset > 0 => return Ok(SnapshotReply::Next(0)),
         None => {
             if let Some(other) = current.take() {
@@ -129,10 +131,33 @@ async fn install<E: Env>(
     if let Some(received) = data.received_state.as_ref().map(|received| received.mvcc.view()) {
         contradiction::check_snapshot(state, received).await?;
     }
+    if log_store::contains(&state.storage.log, last).await {
+        // Only acknowledgments were lost. After a snapshot that ends inside its log, openraft would not apply the
+        // entries that follow, so it is merely told that those of the snapshot are committed.
+        let end = Some(last.log_id());
+        let commit = AppendEntriesRequest {
+            vote: vote.vote(),
+            prev_log_id: end,
+            entries: Vec::new(),
+            leader_commit: end,
+        };
+        if state.raft.append_entries(commit).await.is_ok_and(|response| response.is_success()) {
+            return acknowledge(state, vote).await;
+        }
+    }
     let response = state
         .raft
         .install_full_snapshot(vote.vote(), Snapshot { meta, snapshot: data })
         .await
         .map_err(|fatal| refused(fatal.to_string()))?;
-    Ok(SnapshotReply::Installed(VoteWire::of(&response.vote)))
+    acknowledge(state, VoteWire::of(&response.vote)).await
+}
+
+/// Reports a snapshot as installed. If it was not needed, the log takes its place, and must be on the disk first.
+async fn acknowledge<E: Env>(
+    state: &ReplicaState<E>,
+    vote: VoteWire,
+) -> Result<SnapshotReply, PeerCallError> {
+    state.storage.log.flush().await.map_err(|error| refused(error.to_string()))?;
+    Ok(SnapshotReply::Installed(vote))
 }

@@ -26,6 +26,8 @@ struct Writes {
     in_flight: u64,
     /// Index of the last completed write. The reply can reach the follower before the commit index does.
     completed: LogIndex,
+    /// The highest index that a read has waited for.
+    read: LogIndex,
     /// Time of the last request on behalf of a client.
     last_request: Option<BootInstant>,
 }
@@ -48,6 +50,15 @@ impl ForwardedWrites {
         self.0.lock().entry(of).or_default().last_request = Some(now);
     }
 
+    /// Records that a read on a follower waits for entry `index`. Returns whether none has waited for it before.
+    pub(crate) fn record_read(&self, of: MemberId, index: LogIndex) -> bool {
+        let mut all = self.0.lock();
+        let writes = all.entry(of).or_default();
+        let is_new = index > writes.read;
+        writes.read = writes.read.max(index);
+        is_new
+    }
+
     /// Returns whether delaying replication to `member` would delay its clients.
     pub(crate) fn has_clients(&self, member: MemberId, now: BootInstant) -> bool {
         let last_request = self.0.lock().get(&member).and_then(|writes| writes.last_request);
@@ -59,7 +70,7 @@ impl ForwardedWrites {
         self.0
             .lock()
             .get(&member)
-            .is_some_and(|writes| writes.in_flight > 0 || writes.completed > sent_commit)
+            .is_some_and(|writes| writes.in_flight > 0 || writes.completed.max(writes.read) > sent_commit)
     }
 }
 

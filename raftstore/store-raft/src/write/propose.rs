@@ -10,21 +10,24 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use openraft::AsyncRuntime;
 use store_api::{Command, CommandOutcome, LogIndex, MemberId, Op, Term, Txn, WriteContext, WriteError};
-use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
+use store_election::Ballot;
+use store_env::net::transfer_time;
+use store_env::{Env, PeerCallError, PeerMethod};
 use store_probes::Mutant;
 use tracing::Instrument;
 
-use crate::deadline::{Deadline, RETRY_DELAY};
+use crate::deadline::{Deadline, RETRY_DELAY, unless};
 use crate::encoding::envelope::{ENVELOPE_LEVEL, Envelope, PROPOSAL_TARGET, ProposalId, STAMP_BYTES};
 use crate::encoding::raft_types::Proposal;
 use crate::encoding::rpc::{self, Forward, ForwardReply};
 use crate::state::ReplicaState;
 use crate::storage::progress::{ApplyResult, Pending};
-use crate::storage::proposal_dedup::{Outcome, WINDOW_ENTRIES};
+use crate::storage::proposal_dedup::{Outcome, Seen, WINDOW_ENTRIES};
 use crate::storage::state_machine::outcome_of;
+use crate::transport::backlog::Backlog;
 use crate::write::batching::Batcher;
 
-/// Timeout of one attempt to forward a proposal. A lost proposal is retried with the same ID.
+/// Timeout of one attempt to forward a proposal, apart from its transfer. A lost proposal is retried with the same ID.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of one attempt to propose.
@@ -48,11 +51,13 @@ pub(crate) struct Proposer<E: Env> {
     /// The random ID of this run, the first half of every proposal ID.
     boot: u64,
     next_sequence: AtomicU64,
+    /// The proposals on their way to the leader.
+    backlog: Backlog,
 }
 
 impl<E: Env> Proposer<E> {
     pub(crate) fn new(state: Arc<ReplicaState<E>>, batcher: Arc<Batcher<E>>, boot: u64) -> Self {
-        Proposer { state, batcher, boot, next_sequence: AtomicU64::new(1) }
+        Proposer { state, batcher, boot, next_sequence: AtomicU64::new(1), backlog: Backlog::default() }
     }
 
     /// Proposes a command and waits until it is applied locally. Retries reuse the proposal ID, so the
@@ -116,14 +121,19 @@ impl<E: Env> Proposer<E> {
         };
         let mut pending = self.state.storage.progress.register(envelope.id.sequence);
         let mut maybe_appended: Option<String> = None;
+        let mut appended_by: Option<Ballot> = None;
         let mut leader = None;
         let last = loop {
             let mut delay = RETRY_DELAY;
-            let attempt = match self.state.leader_id() {
+            let current = self.state.leader_ballot();
+            let attempt = match current {
                 None => Attempt::NotProposed { leader: None },
+                Some(now) if self.may_have_inherited(now, appended_by) => {
+                    Attempt::NotProposed { leader: None }
+                }
                 Some(now) => {
-                    leader = Some(now);
-                    if now == self.state.config.member.id {
+                    leader = Some(now.member);
+                    if now.member == self.state.config.member.id {
                         self.attempt_local(&proposal, &mut pending, deadline).await
                     } else {
                         // The RPC future is several kilobytes; boxing it keeps local proposals small.
@@ -137,7 +147,7 @@ impl<E: Env> Proposer<E> {
                 Attempt::Rejected(_) if maybe_appended.is_some() => delay = self.forward_timeout(),
                 Attempt::Outcome(_) | Attempt::Rejected(_) | Attempt::Expired => break attempt,
                 Attempt::NotProposed { leader: named } => leader = named.or(leader),
-                Attempt::Unknown(reason) => maybe_appended = Some(reason),
+                Attempt::Unknown(reason) => (maybe_appended, appended_by) = (Some(reason), current),
             }
             if let Some(reason) = self.state.stop_reason() {
                 break Attempt::Rejected(WriteError::Stopped(reason));
@@ -155,6 +165,13 @@ impl<E: Env> Proposer<E> {
             (last @ Attempt::Outcome(_), _) | (last, None) => last,
             (_, Some(reason)) => Attempt::Unknown(reason),
         }
+    }
+
+    /// Returns whether the log of `leader` may hold a copy that a predecessor has appended. Once this member has
+    /// applied the first entry of the new term, such a copy has delivered its result, or never will.
+    fn may_have_inherited(&self, leader: Ballot, appended_by: Option<Ballot>) -> bool {
+        appended_by.is_some_and(|earlier| earlier != leader)
+            && self.state.storage.progress.term_start().term < leader.term
     }
 
     /// Proposes a command fenced to `term`, without forwarding. Fails unless this member is that term's
@@ -240,11 +257,16 @@ impl<E: Env> Proposer<E> {
         let Some(leader) = self.state.leader().filter(|leader| !leader.is_self) else {
             return Attempt::NotProposed { leader: None };
         };
-        let timeout = deadline.left().min(self.forward_timeout());
-        let timeout_ms = timeout.as_millis() as u64;
-        let call = Forward::Propose { proposal: proposal.bytes.clone(), timeout_ms };
+        let timeout = self.forward_timeout();
+        // The leader has to send the proposal on, and a repetition would only compete with that.
+        let timeout_ms =
+            deadline.left().min(timeout + transfer_time(proposal.bytes.len())).as_millis() as u64;
+        let body = rpc::encode(&Forward::Propose { proposal: proposal.bytes.clone(), timeout_ms });
         let call =
-            self.state.env.net().call(&leader.member, PeerMethod::Forward, rpc::encode(&call), timeout);
+            self.backlog.call(self.state.env.net(), &leader.member, PeerMethod::Forward, body, timeout);
+        let has_successor = || self.state.leader_ballot().is_some_and(|now| now.term > leader.term);
+        let call = std::pin::pin!(call);
+        let call = async { unless::<E, _>(has_successor, call).await.unwrap_or(Err(PeerCallError::Timeout)) };
         match first_of(pending, call, deadline).await {
             First::Applied(result) => resolve(result),
             First::Stopped => self.stopped_attempt(),
@@ -272,15 +294,14 @@ impl<E: Env> Proposer<E> {
                 match first_of(pending, reached, deadline).await {
                     First::Applied(result) => resolve(result),
                     First::Stopped => self.stopped_attempt(),
-                    // Either the index advanced just before the result was delivered, or this member skipped
-                    // the entry by installing a snapshot. In that case a retry finds the result in the
-                    // deduplication window.
-                    First::Other(_) => match pending.result.try_recv() {
-                        Ok(result) => resolve(result),
-                        Err(_) => Attempt::Unknown(
-                            "write was applied, but its result is not available yet".to_owned(),
-                        ),
-                    },
+                    // Either the index advanced just before the result is delivered, or this member has skipped
+                    // the entry by installing a snapshot that no longer remembers the proposal.
+                    First::Other(_) => {
+                        match first_of(pending, E::Runtime::sleep(FORWARD_TIMEOUT), deadline).await {
+                            First::Applied(result) => resolve(result),
+                            _ => resolve(ApplyResult::Seen(Seen::Evicted)),
+                        }
+                    }
                     First::Deadline => Attempt::Unknown(
                         "write was applied on the leader, but timed out on this member".to_owned(),
                     ),

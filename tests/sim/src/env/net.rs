@@ -8,7 +8,6 @@ mod links;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Formatter};
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
 use parking_lot::{Mutex, MutexGuard};
 use store_api::{Member, MemberId};
+use store_env::net::SILENCE_TIMEOUT;
 use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
 use tokio::sync::oneshot;
 
@@ -303,8 +303,11 @@ impl PeerNet for SimPeers {
         let wait = async {
             match reply.await {
                 Ok(reply) => reply,
-                // The caller notices a lost message only by timing out.
-                Err(_) => pending().await,
+                // The caller notices a lost message only when the transport gives up on the connection.
+                Err(_) => {
+                    SimRuntime::sleep(SILENCE_TIMEOUT).await;
+                    Err(PeerCallError::Timeout)
+                }
             }
         };
         SimRuntime::timeout(timeout, wait).await.unwrap_or(Err(PeerCallError::Timeout))

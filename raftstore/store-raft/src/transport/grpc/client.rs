@@ -13,8 +13,9 @@ use futures::future::{BoxFuture, Shared, select_ok};
 use parking_lot::Mutex;
 use store_api::metrics::PeerTraffic;
 use store_api::{Member, MemberId};
-use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
-use tokio::time::Instant;
+use store_env::{Lane, PeerCallError, PeerMethod, PeerNet, PeerService};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::transport::grpc::connection::{ConnectError, Connection};
 use crate::transport::grpc::message::Call;
@@ -24,8 +25,6 @@ use crate::transport::grpc::traffic::Traffic;
 /// Number of consecutive timeouts after which a connection is replaced. Otherwise a link that has recovered
 /// from a partition would wait for TCP retransmission.
 const TIMEOUTS_MAX: u32 = 4;
-/// Size from which a request uses the bulk connection, where it cannot delay heartbeats.
-const LARGE_BYTES: usize = 32 * 1024;
 
 /// The production [`PeerNet`]: gRPC over mutual TLS. Clones share their connections.
 #[derive(Clone)]
@@ -47,26 +46,14 @@ pub(super) struct Inner {
     pub(super) traffic: Traffic,
 }
 
-/// Selects one of the two connections to a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lane {
-    Small,
-    Large,
-}
-
-impl Lane {
-    fn of(body: &Bytes) -> Lane {
-        if body.len() < LARGE_BYTES { Lane::Small } else { Lane::Large }
-    }
-}
-
 /// A connection or connection attempt, shared by all callers.
 pub(super) type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>, ConnectError>>>;
 
 struct Slot {
     address: String,
-    number: u64,
     connecting: Connecting,
+    /// Completes the attempt even if no call waits for it.
+    _attempt: AbortOnDropHandle<()>,
 }
 
 impl TonicNet {
@@ -96,30 +83,23 @@ impl TonicNet {
         self.inner.service.lock().clone()
     }
 
-    /// Returns the connection to a peer and its generation number, which [`Self::disconnect`] takes.
-    pub(super) fn connecting(&self, to: &Member, lane: Lane) -> (u64, Connecting) {
+    /// Returns the connection to a peer, and starts to open one if there is none that works.
+    pub(super) fn connecting(&self, to: &Member, lane: Lane) -> Connecting {
         let mut connections = self.inner.connections.lock();
-        let before = connections.get(&(to.id, lane));
-        let number = before.map_or(0, |slot| slot.number + 1);
-        if let Some(slot) =
-            before.filter(|slot| slot.address == to.peer_address && is_usable(&slot.connecting))
+        if let Some(slot) = connections.get(&(to.id, lane))
+            && slot.address == to.peer_address
+            && is_usable(&slot.connecting)
         {
-            return (slot.number, slot.connecting.clone());
+            return slot.connecting.clone();
         }
         let (auth, from) = (self.inner.auth.clone(), self.inner.listen_ip.get().copied());
         let (id, address) = (to.id, to.peer_address.clone());
         let connecting = async move { connect(auth, from, id, &address).await.map(Arc::new) };
         let connecting = connecting.boxed().shared();
-        let slot = Slot { address: to.peer_address.clone(), number, connecting: connecting.clone() };
+        let _attempt = AbortOnDropHandle::new(tokio::spawn(connecting.clone().map(drop)));
+        let slot = Slot { address: to.peer_address.clone(), connecting: connecting.clone(), _attempt };
         connections.insert((to.id, lane), slot);
-        (number, connecting)
-    }
-
-    fn disconnect(&self, to: MemberId, lane: Lane, number: u64) {
-        let mut connections = self.inner.connections.lock();
-        if connections.get(&(to, lane)).is_some_and(|slot| slot.number == number) {
-            connections.remove(&(to, lane));
-        }
+        connecting
     }
 
     /// Logs a change in a peer's reachability. `unreachable` is the error, if any.
@@ -139,20 +119,30 @@ impl TonicNet {
         }
     }
 
-    async fn call_now(
+    async fn call_until(
         &self,
         to: &Member,
         method: PeerMethod,
         body: Bytes,
-    ) -> Result<Bytes, (PeerCallError, Option<u64>)> {
-        let (number, connecting) = self.connecting(to, Lane::of(&body));
-        let connection = match connecting.await {
-            Ok(connection) => connection,
-            Err(error) => return Err((PeerCallError::Unreachable(error.to_string()), Some(number))),
+        deadline: Instant,
+    ) -> Result<Bytes, PeerCallError> {
+        let lane = Lane::of(method, body.len());
+        let connection = match timeout_at(deadline, self.connecting(to, lane)).await {
+            Ok(Ok(connection)) => connection,
+            Ok(Err(error)) => return Err(PeerCallError::Unreachable(error.to_string())),
+            Err(_) => return Err(PeerCallError::Unreachable("connect timed out".to_owned())),
         };
+        if matches!(method, PeerMethod::PreVote | PeerMethod::StateHash) {
+            // Followers send each other only these. One of them may soon lead, and need the data lane at once.
+            drop(self.connecting(to, Lane::Data));
+        }
         let cluster = self.inner.cluster.clone();
         let call = Call { cluster, ..Call::new(self.inner.me, to.id, method, body) };
-        connection.call(call).await.map_err(|error| (error, connection.is_closed().then_some(number)))
+        // From here on the peer may act on the call, so a timeout must not be reported as `Unreachable`.
+        timeout_at(deadline, connection.call(call)).await.unwrap_or_else(|_| {
+            connection.record_timeout();
+            Err(PeerCallError::Timeout)
+        })
     }
 }
 
@@ -191,12 +181,12 @@ impl PeerNet for TonicNet {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, PeerCallError> {
-        let (lane, sent, started) = (Lane::of(&body), body.len(), Instant::now());
+        let (sent, started) = (body.len(), Instant::now());
         let counts = self.inner.traffic.of(to.id);
-        let called = tokio::time::timeout(timeout, self.call_now(to, method, body)).await;
+        let called = self.call_until(to, method, body, started + timeout).await;
         if let Some(counts) = &counts {
             match &called {
-                Ok(Ok(reply)) => {
+                Ok(reply) => {
                     counts.add_bytes(sent, reply.len());
                     // These wait for a quorum or carry bulk data, so they say little about the link.
                     let is_long = matches!(
@@ -210,35 +200,15 @@ impl PeerNet for TonicNet {
                         counts.round_trips.observe(started.elapsed());
                     }
                 }
-                _ => drop(counts.failures.fetch_add(1, Ordering::Relaxed)),
+                Err(_) => drop(counts.failures.fetch_add(1, Ordering::Relaxed)),
             }
         }
-        match called {
-            Ok(Ok(reply)) => {
-                self.log_reachability(to, None);
-                Ok(reply)
-            }
-            Ok(Err((error, broken))) => {
-                if let PeerCallError::Unreachable(reason) = &error {
-                    self.log_reachability(to, Some(reason));
-                }
-                if let Some(number) = broken {
-                    self.disconnect(to.id, lane, number);
-                }
-                Err(error)
-            }
-            Err(_) => {
-                let connections = self.inner.connections.lock();
-                match connections.get(&(to.id, lane)).and_then(|slot| slot.connecting.peek()) {
-                    Some(Ok(connection)) => {
-                        connection.record_timeout();
-                        Err(PeerCallError::Timeout)
-                    }
-                    // The timeout expired before a connection was established.
-                    _ => Err(PeerCallError::Unreachable("connect timed out".to_owned())),
-                }
-            }
+        match &called {
+            Ok(_) => self.log_reachability(to, None),
+            Err(PeerCallError::Unreachable(reason)) => self.log_reachability(to, Some(reason)),
+            Err(PeerCallError::Timeout | PeerCallError::Refused(_)) => {}
         }
+        called
     }
 
     fn serve(&self, service: Arc<dyn PeerService>) {

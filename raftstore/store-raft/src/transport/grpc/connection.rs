@@ -1,7 +1,8 @@
 //! A client-side HTTP/2 connection to a peer.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,8 +10,10 @@ use futures::FutureExt;
 use h2::client::{Builder, ResponseFuture, SendRequest};
 use h2::{Ping, PingPong};
 use http::{HeaderValue, Request, Uri, header};
+use socket2::SockRef;
 use store_api::MemberId;
 use store_env::PeerCallError;
+use store_env::net::{SILENCE_TIMEOUT, TRANSFER_RATE_MIN, transfer_time};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::AbortHandle;
 use tonic::Status;
@@ -25,7 +28,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval of keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of a keepalive ping. On a distant link, it can wait many round trips behind a snapshot chunk.
+/// Timeout of a keepalive ping, apart from the time for the bytes ahead of it.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// HTTP/2 flow control windows, per stream and per connection.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
@@ -52,6 +55,8 @@ pub(crate) struct Connection {
     driver: AbortHandle,
     /// Number of consecutive calls that timed out.
     timeouts: AtomicU32,
+    /// The bytes of the requests since the last ping.
+    sent_bytes: Arc<AtomicUsize>,
 }
 
 impl Drop for Connection {
@@ -77,6 +82,8 @@ impl Connection {
             .map_err(|_| timed_out(CONNECT_TIMEOUT))?
             .map_err(|error| failed(&error))?;
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
+        // Only the kernel can tell a thin link from a dead one, because it sees every acknowledged packet.
+        SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_TIMEOUT)).map_err(|error| failed(&error))?;
         let secure = async {
             let (tls, name) = match auth {
                 PeerAuth::Plain => return Ok(Box::new(stream) as Stream),
@@ -102,12 +109,14 @@ impl Connection {
             .map_err(|error| failed(&format_args!("HTTP/2 handshake failed: {error}")))?;
         let pings = connection.ping_pong().expect("invariant: the ping handle is taken only once");
         let peer_address = address.to_owned();
+        let sent_bytes = Arc::<AtomicUsize>::default();
+        let keepalive = keepalive_failure(pings, KEEPALIVE_INTERVAL, unconfirmed_bytes(sent_bytes.clone()));
         let driver = tokio::spawn(async move {
             let ended = tokio::select! {
                 // Poll the connection first: after a local stall, a ping response may be waiting unread.
                 biased;
                 ended = connection => ended.map_err(|error| error.to_string()),
-                () = keepalive_failure(pings) => Err("keepalive ping timed out".to_owned()),
+                () = keepalive => Err("keepalive ping timed out".to_owned()),
             };
             if let Err(error) = ended {
                 tracing::debug!(address = %peer_address, %error, "peer connection closed");
@@ -119,7 +128,7 @@ impl Connection {
             .path_and_query(PATH)
             .build()
             .expect("invariant: a peer name is a valid URI authority");
-        Ok(Connection { send, uri, driver: driver.abort_handle(), timeouts: AtomicU32::new(0) })
+        Ok(Connection { send, uri, driver: driver.abort_handle(), timeouts: AtomicU32::new(0), sent_bytes })
     }
 
     /// Returns whether the connection accepts no new calls; calls in flight may still complete. This happens
@@ -148,6 +157,7 @@ impl Connection {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
         let (response, mut body) = send.send_request(request, false).map_err(unsent)?;
+        self.sent_bytes.fetch_add(call.body.len(), Ordering::Relaxed);
         let reply = match body.send_data(framed(&call), true) {
             Ok(()) => read_reply(response).await,
             Err(error) => Err(error.into()),
@@ -185,11 +195,29 @@ async fn read_reply(response: ResponseFuture) -> Result<Reply, ReceiveError> {
     Err(Status::from_header_map(&status).map_or(ReceiveError::Http(head.status), ReceiveError::Grpc))
 }
 
-/// Sends keepalive pings and completes when one fails or times out.
-pub(crate) async fn keepalive_failure(mut pings: PingPong) {
+/// Returns a function that bounds the bytes ahead of the next ping: all that were `sent`, less those that even the
+/// slowest supported link has carried in each interval since.
+fn unconfirmed_bytes(sent: Arc<AtomicUsize>) -> impl FnMut() -> usize {
+    let carried = (TRANSFER_RATE_MIN * KEEPALIVE_INTERVAL.as_secs()) as usize;
+    let mut ahead = 0_usize;
+    move || {
+        ahead = ahead.saturating_sub(carried) + sent.swap(0, Ordering::Relaxed);
+        ahead = ahead.min(CONNECTION_WINDOW_BYTES as usize);
+        ahead
+    }
+}
+
+/// Sends keepalive pings and completes when one fails or times out. `bytes_ahead` returns how much data a ping or its
+/// answer may have to wait for.
+pub(crate) async fn keepalive_failure(
+    mut pings: PingPong,
+    interval: Duration,
+    mut bytes_ahead: impl FnMut() -> usize,
+) {
     loop {
-        tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-        let reply = tokio::time::timeout(KEEPALIVE_TIMEOUT, pings.ping(Ping::opaque())).await;
+        tokio::time::sleep(interval).await;
+        let timeout = KEEPALIVE_TIMEOUT + transfer_time(bytes_ahead());
+        let reply = tokio::time::timeout(timeout, pings.ping(Ping::opaque())).await;
         if !matches!(reply, Ok(Ok(_))) {
             return;
         }

@@ -38,6 +38,8 @@ const CONNECTIONS_MAX: usize = 256;
 const CALLS_MAX: u32 = 4096;
 /// Maximum size of the request headers, in bytes.
 const HEAD_BYTES_MAX: u32 = 16 * 1024;
+/// Interval of the pings that free the connections of vanished peers. No call depends on them.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval at which a connection checks whether the peer CA has been replaced.
 const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -165,7 +167,9 @@ async fn accept_calls(net: TonicNet, member: Option<MemberId>, stream: Stream) -
         .handshake::<_, Bytes>(stream)
         .await?;
     let pings = connection.ping_pong().expect("invariant: the ping handle is taken only once");
-    let mut keepalive = pin!(keepalive_failure(pings));
+    // The answer to a ping waits behind the caller's requests, of which flow control allows this much.
+    let mut keepalive =
+        pin!(keepalive_failure(pings, KEEPALIVE_INTERVAL, || CONNECTION_WINDOW_BYTES as usize));
     // Each call runs in its own task, so that a slow call cannot delay heartbeats.
     let mut handlers = JoinSet::new();
     loop {

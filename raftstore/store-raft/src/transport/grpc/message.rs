@@ -123,7 +123,7 @@ impl Reply {
 }
 
 /// The wire number of each method. Numbers are never reused, and 13 to 15 are retired.
-const METHODS: [(u32, PeerMethod); 13] = [
+const METHODS: [(u32, PeerMethod); 15] = [
     (1, PeerMethod::Append),
     (2, PeerMethod::Vote),
     (3, PeerMethod::PreVote),
@@ -137,6 +137,8 @@ const METHODS: [(u32, PeerMethod); 13] = [
     (11, PeerMethod::DiskHealth),
     (12, PeerMethod::StateHash),
     (16, PeerMethod::Heartbeat),
+    (17, PeerMethod::Identify),
+    (18, PeerMethod::Stall),
 ];
 
 fn number(method: PeerMethod) -> u32 {

@@ -11,11 +11,11 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use store_api::{Member, MemberId};
-use store_env::{PeerCallError, PeerMethod, PeerNet, PeerService};
+use store_env::{Lane, PeerCallError, PeerMethod, PeerNet, PeerService};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
-use crate::transport::grpc::client::{Lane, TonicNet};
+use crate::transport::grpc::client::TonicNet;
 use crate::transport::grpc::message::{Call, PATH, Reply};
 use crate::transport::grpc::tls::{PeerAuth, PeerTls, peer_name};
 
@@ -175,7 +175,8 @@ async fn goaway_replaces_the_connection_and_keeps_calls_in_flight() {
         connection.accept().await.is_some()
     };
     let another = async {
-        while one.connecting(&to, Lane::Small).0 == 0 {
+        let first = one.connecting(&to, Lane::Data);
+        while one.connecting(&to, Lane::Data).ptr_eq(&first) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

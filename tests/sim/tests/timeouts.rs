@@ -1,12 +1,12 @@
-//! The election timeout: it follows slow disks and long distances by itself, and members that disagree on it never
-//! hold the leader lease at once.
+//! Timeouts follow slow disks, long distances and thin links by themselves, and members that disagree on the election
+//! timeout never hold the leader lease at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use sim::env::{self, Crash, DiskConfig, NetConfig, SimEnv, World, WorldConfig};
-use store_api::{Command, MemberId, Op, StoreHandle, StoreLeaseId, Txn, WriteContext};
+use sim::env::{self, Bottleneck, Crash, DiskConfig, NetConfig, SimEnv, World, WorldConfig};
+use store_api::{Command, MemberId, Op, StoreHandle, StoreLeaseId, StoreStatus, Txn, WriteContext};
 use store_raft::{Replica, ReplicaConfig, TimeoutOverride};
 use tokio::sync::oneshot;
 
@@ -90,6 +90,10 @@ impl Cluster {
         self.runs.values().filter_map(|run| run.store.as_ref())
     }
 
+    fn status(&self, id: MemberId) -> StoreStatus {
+        self.runs[&id].store.as_ref().expect("the member has started").status()
+    }
+
     /// Checks that at most one member holds the leader lease.
     fn poll(&mut self) {
         for id in self.world.members() {
@@ -116,6 +120,11 @@ impl Cluster {
         let done = self.world.start(through, move |_: SimEnv| work);
         async move { done.await.unwrap_or(false) }
     }
+}
+
+fn put(value_bytes: usize) -> Command {
+    let put = Op::Put { key: Bytes::from("key"), value: vec![7; value_bytes].into(), lease: StoreLeaseId(0) };
+    Command::Txn(Txn { success: vec![put], ..Txn::default() })
 }
 
 /// Isolates a leader with a long lease from followers that have, or restart with, a much shorter timeout.
@@ -158,10 +167,6 @@ fn members_with_different_timeouts_keep_leader_lease_exclusive() {
 
 /// Forms a cluster with default settings, keeps its leader under load, restarts it, and fails over within `outage`.
 async fn serve_by_default(world: World, outage: Duration) {
-    let put = || {
-        let put = Op::Put { key: Bytes::from("key"), value: Bytes::new(), lease: StoreLeaseId(0) };
-        Command::Txn(Txn { success: vec![put], ..Txn::default() })
-    };
     let mut cluster = Cluster::new(&world, &[]);
     cluster.next_holder(None).await;
     cluster.observe(10 * WAIT).await;
@@ -169,20 +174,20 @@ async fn serve_by_default(world: World, outage: Duration) {
     let leader = cluster.next_holder(None).await;
     cluster.observe(10 * WAIT).await;
     for round in 0..20 {
-        let written = cluster.propose(MemberId(1 + round % 3), put());
+        let written = cluster.propose(MemberId(1 + round % 3), put(0));
         assert_eq!(cluster.observe(WAIT).await, BTreeSet::from([Some(leader)]), "the lease lapsed");
         assert!(written.await, "write {round} failed");
     }
     let (survivor, killed_at) = (cluster.others(leader)[0], world.now());
     world.net().partition(&[leader], &cluster.others(leader));
-    while !cluster.propose(survivor, put()).await {}
+    while !cluster.propose(survivor, put(0)).await {}
     assert!(world.now() - killed_at < outage, "writes resumed after {:?}", world.now() - killed_at);
 }
 
 #[test]
 fn default_settings_work_on_slow_disks_and_between_distant_members() {
     for (sync, round_trip, outage) in
-        [(1, 1, 2100), (100, 1, 2500), (300, 1, 3500), (1000, 1, 9000), (1, 250, 3000), (1, 500, 5000)]
+        [(1, 1, 2100), (100, 1, 2500), (300, 1, 3500), (1000, 1, 9000), (1, 250, 2300), (1, 500, 4500)]
     {
         let [sync, delay, outage] = [sync, round_trip / 2, outage].map(Duration::from_millis);
         let net = NetConfig {
@@ -217,4 +222,85 @@ async fn hang_the_leaders_disk(world: World) {
 fn leader_with_a_hung_disk_is_replaced() {
     let net = NetConfig { lost_one_in: 0, ..NetConfig::default() };
     assert!(env::passes(WorldConfig { net, ..WorldConfig::new(1) }, hang_the_leaders_disk));
+}
+
+/// Runs `scenario` with the leader of a new cluster, on a network that loses nothing.
+fn with_leader<F>(scenario: impl FnOnce(Cluster, MemberId) -> F + Send + 'static)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let net = NetConfig { lost_one_in: 0, ..NetConfig::default() };
+    assert!(env::passes(WorldConfig { net, ..WorldConfig::new(1) }, |world| async move {
+        let mut cluster = Cluster::new(&world, &[]);
+        let leader = cluster.next_holder(None).await;
+        cluster.observe(2 * WAIT).await;
+        scenario(cluster, leader).await;
+    }));
+}
+
+#[test]
+fn slow_transfer_keeps_the_leader_and_is_reported_everywhere_until_it_ends() {
+    with_leader(async |mut cluster, leader| {
+        // The two copies need ten seconds.
+        cluster.world.net().limit(Bottleneck::Uplink(leader), 60_000);
+        let before = cluster.status(leader).last_log;
+        let written = cluster.propose(leader, put(300_000));
+        for (seconds, is_stalled) in [(4, false), (3, true), (7, false)] {
+            assert_eq!(cluster.observe(seconds * WAIT).await, BTreeSet::from([Some(leader)]));
+            for stall in cluster.stores().map(|store| store.status().write_stall) {
+                assert_eq!(stall.is_some(), is_stalled, "{stall:?}");
+                assert!(
+                    stall
+                        .is_none_or(|stall| stall.contains(&format!("link from master-{leader} to master-")))
+                );
+            }
+        }
+        assert!(!written.await, "the client has given up");
+        assert_eq!(cluster.status(leader).applied.0, before.0 + 1);
+    });
+}
+
+#[test]
+fn repeated_proposal_is_appended_once() {
+    with_leader(async |mut cluster, leader| {
+        let (follower, before) = (cluster.others(leader)[0], cluster.status(leader).last_log);
+        cluster.world.net().hold(leader, follower);
+        let written = cluster.propose(follower, put(0));
+        cluster.observe(4 * WAIT).await;
+        cluster.world.net().release(leader, follower);
+        assert!(written.await);
+        assert_eq!(cluster.status(leader).last_log.0, before.0 + 1);
+    });
+}
+
+#[test]
+fn only_the_follower_behind_a_thin_link_is_stalled() {
+    with_leader(async |mut cluster, leader| {
+        let [thin, other] = cluster.others(leader)[..] else { panic!("there are two followers") };
+        cluster.world.net().limit(Bottleneck::Downlink(thin), 20_000);
+        assert!(cluster.propose(other, put(300_000)).await);
+        for _ in 0..2 {
+            assert!(!cluster.propose(thin, put(0)).await && cluster.propose(other, put(0)).await);
+        }
+        assert_eq!(
+            [leader, other, thin].map(|id| cluster.status(id).write_stall.is_some()),
+            [false, false, true]
+        );
+        cluster.observe(10 * WAIT).await;
+        assert!(cluster.propose(thin, put(0)).await && cluster.status(thin).write_stall.is_none());
+    });
+}
+
+#[test]
+fn new_leader_does_not_send_what_its_follower_has() {
+    with_leader(async |cluster, leader| {
+        for _ in 0..20 {
+            assert!(cluster.propose(leader, put(50_000)).await);
+        }
+        cluster.world.sleep(WAIT).await;
+        let (net, followers) = (cluster.world.net(), cluster.others(leader));
+        followers.iter().for_each(|id| net.limit(Bottleneck::Uplink(*id), 20_000));
+        net.partition(&[leader], &followers);
+        assert!(cluster.propose(followers[0], put(0)).await);
+    });
 }
