@@ -4,7 +4,9 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use auth::{Attributes, Authorizer, AuthorizerChain, Decision, ResourceTarget, Target, UserInfo};
+use auth::{
+    Attributes, Authorizer, AuthorizerChain, Decision, ResourceTarget, Target, UserInfo, own_endpoints,
+};
 use jiff::Timestamp;
 
 use crate::authorizer_cache::AuthorizerCache;
@@ -26,10 +28,19 @@ impl ServerAuthorizer {
     /// Runs the whole chain.
     pub(crate) async fn authorize(&self, attributes: &Attributes<'_>, now: Timestamp) -> Decision {
         let built_in = self.built_in.read().authorize(attributes);
-        match &self.chain {
-            Some(chain) => chain.authorize(attributes, built_in, now).await,
-            None => built_in,
+        let Some(chain) = &self.chain else { return built_in };
+        // A webhook that was written for Kubernetes may allow every URL, so its approval counts as a wildcard.
+        let needs_administrator =
+            !built_in.allowed() && own_endpoints::is_restricted(attributes.verb, &attributes.target);
+        let decision = chain.authorize(attributes, built_in, now).await;
+        if decision.allowed() && needs_administrator {
+            let everything = own_endpoints::everything(attributes.user);
+            let built_in = self.built_in.read().authorize(&everything);
+            if !chain.authorize(&everything, built_in, now).await.allowed() {
+                return own_endpoints::refusal();
+            }
         }
+        decision
     }
 
     /// Runs a pure function that needs authorization decisions. Each of its questions must depend only on the

@@ -111,6 +111,9 @@ pub enum StartError {
     /// The server could not work under its limits.
     #[error(transparent)]
     Limits(#[from] LimitsError),
+    /// An extension has a path that any URL wildcard would grant.
+    #[error("the path of the extension {0} must start with {prefix}", prefix = auth::own_endpoints::PREFIX)]
+    ExtensionPath(&'static str),
 }
 
 /// A running API server. Dropping it does not stop it: call [`ApiServer::shutdown`].
@@ -126,6 +129,11 @@ impl ApiServer {
     /// the bootstrap objects exist.
     pub async fn start(config: ApiServerConfig) -> Result<ApiServer, StartError> {
         config.limits.validate()?;
+        for extension in &config.extensions {
+            if !extension.path.starts_with(auth::own_endpoints::PREFIX) {
+                return Err(StartError::ExtensionPath(extension.path));
+            }
+        }
         let tls = config.tls.into_rustls().map_err(StartError::Tls)?;
         let verifier = config.tokens.verifier();
         let mut listeners = Vec::new();

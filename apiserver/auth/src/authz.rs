@@ -4,4 +4,5 @@ pub(crate) mod attributes;
 pub(crate) mod authorizer;
 pub mod bootstrap_policy;
 pub(crate) mod node;
+pub mod own_endpoints;
 pub mod rbac;

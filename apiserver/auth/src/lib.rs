@@ -36,6 +36,7 @@ pub use authz::attributes::{Attributes, Decision, ResourceTarget, Target, forbid
 pub use authz::authorizer::{Authorizer, AuthorizerChain};
 pub use authz::bootstrap_policy::{self, bootstrap_policy};
 pub use authz::node::{NodeGraph, referenced_resources};
+pub use authz::own_endpoints;
 pub use authz::rbac::{self, RbacIndex};
 pub use user::{
     ANONYMOUS, AUTHENTICATED, BOOTSTRAPPERS, CONTROLLER_MANAGER, MASTERS, NODE_USER_PREFIX, NODES, PROXY,

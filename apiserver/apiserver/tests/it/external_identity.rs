@@ -103,3 +103,25 @@ async fn expressions_of_policies_wait_for_the_provider() {
     api.delete(&format!("{maps}/a")).await.expect(422);
     send_as(&api.user("jo"), Method::DELETE, &format!("{maps}/a"), &[], "").await.expect(200);
 }
+
+/// Allows every URL to everyone, and everything to `root`.
+struct AnyUrl;
+
+#[async_trait]
+impl AuthorizerChain for AnyUrl {
+    async fn authorize(&self, attributes: &Attributes<'_>, built_in: Decision, _: Timestamp) -> Decision {
+        if attributes.user.name == "root" || matches!(attributes.target, auth::Target::Path(_)) {
+            return Decision::Allow(String::new());
+        }
+        built_in
+    }
+}
+
+#[tokio::test]
+async fn provider_grants_restricted_endpoints_only_to_administrators() {
+    let api = Api::configured(|config| config.authorizer_chain = Some(Arc::new(AnyUrl))).await;
+    send_as(&api.user("al"), Method::GET, "/xebec/v1/status", &[], "").await.expect(200);
+    send_as(&api.user("al"), Method::POST, "/xebec/v1/snapshot", &[], "").await.expect(403);
+    // This server has no extensions, so an authorized request finds nothing.
+    send_as(&api.user("root"), Method::POST, "/xebec/v1/snapshot", &[], "").await.expect(404);
+}

@@ -173,6 +173,11 @@ impl Authenticator {
 
 /// Returns whether a path allows anonymous access: the health, version and leader endpoints.
 pub fn is_open_to_anonymous(path: &str) -> bool {
+    // The check of a background job returns its error, which can name files and objects. The router decodes the name
+    // of a check, so an encoded name may be that of a job too.
+    if path.contains("/task/") || path.contains('%') {
+        return false;
+    }
     let under =
         |root: &str| path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
     under("/livez")

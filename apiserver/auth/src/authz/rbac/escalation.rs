@@ -8,6 +8,7 @@ use apimachinery::{ApiError, GroupResource};
 use serde_json::Value;
 
 use crate::authz::attributes::{Attributes, Decision, ResourceTarget, Target};
+use crate::authz::own_endpoints;
 use crate::authz::rbac::index::RbacIndex;
 use crate::authz::rbac::rule::{GROUP, PolicyRule, RoleRef, has_or_star, path_matches};
 use crate::user::{MASTERS, UserInfo};
@@ -94,6 +95,19 @@ pub fn uncovered_rules(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<Policy
     wanted.iter().flat_map(simple_rules).filter(|simple| !held.iter().any(|h| covers(h, simple))).collect()
 }
 
+/// Returns the restricted endpoints that `wanted` names and `user` may not call. A URL wildcard covers their paths, so
+/// without this check its holder could grant themselves the exact path.
+fn withheld_endpoints(index: &RbacIndex, user: &UserInfo, wanted: &[PolicyRule]) -> Vec<PolicyRule> {
+    let is_withheld = |simple: &PolicyRule| {
+        let ([verb], [url]) = (&simple.verbs[..], &simple.non_resource_urls[..]) else { return false };
+        let target = Target::Path(url);
+        !url.ends_with('*')
+            && own_endpoints::is_restricted(verb, &target)
+            && !index.authorize(&Attributes { user, verb, target }).allowed()
+    };
+    wanted.iter().flat_map(simple_rules).filter(is_withheld).collect()
+}
+
 fn is_authorized(
     authorize: &impl Fn(&Attributes<'_>) -> Decision,
     user: &UserInfo,
@@ -145,7 +159,11 @@ fn confirm_no_escalation(
     if combinations(wanted) > COMBINATIONS_MAX {
         return Err(EscalationError::TooManyCombinations);
     }
-    let missing = uncovered_rules(&index.rules_for(user, namespace), wanted);
+    let mut missing = uncovered_rules(&index.rules_for(user, namespace), wanted);
+    // URLs have no effect in a binding within a namespace.
+    if namespace.is_empty() {
+        missing.extend(withheld_endpoints(index, user, wanted));
+    }
     if missing.is_empty() {
         return Ok(());
     }

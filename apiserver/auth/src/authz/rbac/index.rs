@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::authz::attributes::{Attributes, Decision, Target};
+use crate::authz::own_endpoints;
 use crate::authz::rbac::rule::{GROUP, PolicyRule, RoleRef, Subject};
 use crate::user::{SERVICE_ACCOUNT_PREFIX, UserInfo};
 
@@ -89,6 +90,20 @@ impl RbacIndex {
     /// Allows the request if a bound rule permits it. RBAC never denies; without a rule it returns no
     /// opinion.
     pub fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
+        let Attributes { user, verb, target } = attributes;
+        let decision = self.find_rule(attributes, |rule| rule.allows(verb, target));
+        if !decision.allowed()
+            || !own_endpoints::is_restricted(verb, target)
+            || self.authorize(&own_endpoints::everything(user)).allowed()
+        {
+            return decision;
+        }
+        let by_name = self.find_rule(attributes, |rule| rule.allows(verb, target) && rule.names_path(target));
+        if by_name.allowed() { by_name } else { own_endpoints::refusal() }
+    }
+
+    /// Allows the request if the user holds a rule in its scope for which `permits` is true.
+    fn find_rule(&self, attributes: &Attributes<'_>, permits: impl Fn(&PolicyRule) -> bool) -> Decision {
         let namespace = match &attributes.target {
             Target::Resource(target) => target.namespace,
             Target::Path(_) => "",
@@ -96,7 +111,7 @@ impl RbacIndex {
         let mut missing = Vec::new();
         for grant in self.grants(attributes.user, namespace) {
             match &grant.rules {
-                Some(rules) if rules.iter().any(|rule| rule.allows(attributes.verb, &attributes.target)) => {
+                Some(rules) if rules.iter().any(&permits) => {
                     return Decision::Allow(format!("RBAC: allowed by {}", grant.describe()));
                 }
                 Some(_) => {}

@@ -74,6 +74,11 @@ impl PolicyRule {
         }
     }
 
+    /// Returns whether the rule has the path of `target` itself, as opposed to a wildcard that matches it.
+    pub(crate) fn names_path(&self, target: &Target<'_>) -> bool {
+        self.non_resource_urls.iter().any(|url| Target::Path(url) == *target)
+    }
+
     fn allows_resource(&self, target: &ResourceTarget<'_>) -> bool {
         has_or_star(&self.api_groups, target.group)
             && self.resources.iter().any(|r| resource_matches(r, target.resource, target.subresource))
