@@ -4,6 +4,7 @@
 
 mod abandoned;
 mod capture;
+mod own_endpoints;
 mod policy;
 
 use std::net::IpAddr;
@@ -23,6 +24,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::abandoned::AbandonedRequests;
 use self::capture::Observed;
+pub(crate) use self::own_endpoints::Disclosure;
 pub use self::policy::{AuditPolicy, AuditPolicyError};
 use self::policy::{Level, Stage, Treatment};
 use crate::flow_control::Account;
@@ -183,6 +185,12 @@ impl AuditContext {
             }
             trail.sink.record(event).await;
         }
+        let disclosure: Disclosure = response.extensions_mut().remove().unwrap_or_default();
+        for list in &disclosure.lists {
+            if let Some(event) = self.disclosure_event(trail, list, &response) {
+                trail.sink.record(event).await;
+            }
+        }
         if has_policy
             && is_stream
             && trail.treatment.is_some()
@@ -200,6 +208,20 @@ impl AuditContext {
             return response.map(|body| Body::new(Observed { body, observe }));
         }
         response
+    }
+
+    /// Builds the one event for a collection that a response has revealed, if the policy records `list`. The event has
+    /// no body, because the response also holds other collections, whose bodies the policy may exclude.
+    fn disclosure_event(
+        &self,
+        trail: &Trail,
+        list: &RequestInfo,
+        response: &Response<Body>,
+    ) -> Option<Value> {
+        let mut treatment = trail.evaluate(&self.user, list);
+        treatment.level = treatment.level.min(Level::Metadata);
+        self.event(list, &treatment, Stage::ResponseComplete, Some(response))
+            .or_else(|| self.event(list, &treatment, Stage::RequestReceived, None))
     }
 
     /// Builds the event of a stage, or returns `None` if the stage is not recorded.

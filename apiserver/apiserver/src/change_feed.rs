@@ -1,7 +1,8 @@
 //! `GET /xebec/v1/changes`: who changed which objects after a revision or time (ADR 3). This is a Xebec
 //! extension with no upstream counterpart.
 //!
-//! A user sees the changes of a resource in a namespace only with the verbs `list` and `history` there.
+//! A user sees the changes of a resource in a namespace only with the verbs `list` and `history` there. A page is
+//! audited as a `list` of each resource and namespace that it shows.
 //!
 //! | parameter | meaning |
 //! |---|---|
@@ -26,6 +27,7 @@ use registry::changes::ObjectChange;
 use registry::{AsOf, StoredObject};
 use serde_json::{Value, json};
 
+use crate::audit::Disclosure;
 use crate::handlers::history;
 use crate::request::call::ApiCall;
 use crate::request::negotiate::Encoding;
@@ -86,7 +88,21 @@ pub(crate) async fn serve(server: &ServerState, call: &ApiCall) -> HandlerResult
     call.account.offload_if_large(bytes).await;
     feed["revision"] = page.revision.to_string().into();
     feed["more"] = page.more.into();
-    Ok(encode(&feed, &visible, query))
+    let mut response = encode(&feed, &visible, query);
+    response.extensions_mut().insert(disclosure(&visible));
+    Ok(response)
+}
+
+/// Returns the collections to which `changes` belong, for the audit log.
+fn disclosure(changes: &[ObjectChange]) -> Disclosure {
+    let (mut seen, mut disclosure) = (BTreeSet::new(), Disclosure::default());
+    for ObjectChange { resource, namespace, kind, .. } in changes {
+        if seen.insert((&resource.group, &resource.resource, namespace)) {
+            let version = kind.as_ref().map_or("", |kind| &kind.gvk.version);
+            disclosure.add(&resource.group, version, &resource.resource, namespace);
+        }
+    }
+    disclosure
 }
 
 /// Encodes `feed` with its `changes`, one at a time: decoded objects take many times their size.

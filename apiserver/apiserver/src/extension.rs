@@ -9,7 +9,7 @@ use futures::stream::BoxStream;
 
 /// An additional non-resource endpoint. Requests pass through the filter chain and are authorized by path.
 pub struct Extension {
-    /// Full URL path.
+    /// Full URL path. It must start with [`auth::own_endpoints::PREFIX`], and needs a row in `docs/SECURITY.md`.
     pub path: &'static str,
     /// Handler for the endpoint.
     pub handler: Arc<dyn ExtensionHandler>,
@@ -20,6 +20,12 @@ pub struct Extension {
 pub trait ExtensionHandler: Send + Sync + 'static {
     /// Returns the JSON response for the body of a POST request. Must not block.
     async fn handle(&self, body: &[u8]) -> Result<serde_json::Value, apimachinery::ApiError>;
+
+    /// Returns whether a successful POST of `body` gives the client access to all Secrets. The request is then audited
+    /// as a list of them, as every [`ExtensionHandler::download`] is.
+    fn reveals_secrets(&self, _body: &[u8]) -> bool {
+        false
+    }
 
     /// Returns the JSON response to a GET request. Must not block.
     async fn get(&self) -> Result<serde_json::Value, apimachinery::ApiError> {

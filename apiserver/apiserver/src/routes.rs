@@ -16,6 +16,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use registry::{Effect, Proposals};
 use serde_json::{Value, json};
 
+use crate::audit::Disclosure;
 use crate::backends::Backends;
 use crate::discovery::{self, Discovery};
 use crate::extension::{Extension, ExtensionHandler};
@@ -105,11 +106,16 @@ async fn extension(handler: Arc<dyn ExtensionHandler>, request: Request<Body>) -
     let (Parts { headers, mut extensions, .. }, body) = request.into_parts();
     if headers.get(ACCEPT).is_some_and(|accepted| accepted == BINARY) {
         return match handler.download().await {
-            Ok(chunks) => response::bytes(StatusCode::OK, BINARY, "").map(|_| Body::from_stream(chunks)),
+            Ok(chunks) => {
+                let mut response = response::bytes(StatusCode::OK, BINARY, "");
+                response.extensions_mut().insert(Disclosure::all_secrets());
+                response.map(|_| Body::from_stream(chunks))
+            }
             Err(error) => response::error(&error, Format::JSON),
         };
     }
     let proposals: Arc<Proposals> = extensions.remove().unwrap_or_default();
+    let mut disclosure = Disclosure::default();
     let reply = async {
         let body = read_body(body, None).await?;
         // The handler may write to the store on its own, so all of it counts as one proposal.
@@ -120,9 +126,14 @@ async fn extension(handler: Arc<dyn ExtensionHandler>, request: Request<Body>) -
             Err(error) if error.code >= 500 => Effect::Indeterminate,
             Err(_) => Effect::Rejected,
         });
+        if reply.is_ok() && handler.reveals_secrets(&body) {
+            disclosure = Disclosure::all_secrets();
+        }
         reply
     };
-    extension_response(&headers, reply.await)
+    let mut response = extension_response(&headers, reply.await);
+    response.extensions_mut().insert(disclosure);
+    response
 }
 
 async fn read_extension(handler: Arc<dyn ExtensionHandler>, headers: HeaderMap) -> Response<Body> {

@@ -161,6 +161,10 @@ impl ExtensionHandler for JoinHandler {
         };
         response.map_err(|error| ApiError::internal(error.to_string()))
     }
+
+    fn reveals_secrets(&self, body: &[u8]) -> bool {
+        serde_json::from_slice(body).is_ok_and(|MasterJoin { master }| !master.dry_run)
+    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 use auth::UserInfo;
 use serde::{Deserialize, Serialize};
 
+use super::own_endpoints;
 use crate::request::info::RequestInfo;
 
 /// How much of a request is recorded, from least to most.
@@ -94,9 +95,9 @@ impl AuditPolicy {
         Ok(AuditPolicy(document))
     }
 
-    /// Applies the first rule that matches. A request that matches none is not audited.
+    /// Returns what to record about a request. One that matches no rule is not audited.
     pub(super) fn evaluate(&self, user: &UserInfo, info: &RequestInfo) -> Treatment {
-        let Some(rule) = self.0.rules.iter().find(|rule| rule.matches(user, info)) else {
+        let Some(rule) = self.select(user, info) else {
             return Treatment::default();
         };
         Treatment {
@@ -104,6 +105,19 @@ impl AuditPolicy {
             omit_stages: [self.0.omit_stages.as_slice(), &rule.omit_stages].concat(),
             omit_managed_fields: rule.omit_managed_fields.unwrap_or(self.0.omit_managed_fields),
         }
+    }
+
+    /// Returns the first rule that matches. If that would leave an administrative request unrecorded without naming its
+    /// path, returns a rule that records a comparable request.
+    fn select(&self, user: &UserInfo, info: &RequestInfo) -> Option<&Rule> {
+        let first_match = |info: &RequestInfo| self.0.rules.iter().find(|rule| rule.matches(user, info));
+        let rule = first_match(info);
+        let is_decided =
+            rule.is_some_and(|rule| rule.records() || rule.non_resource_urls.contains(&info.path));
+        if is_decided || !own_endpoints::is_administrative(info) {
+            return rule;
+        }
+        own_endpoints::comparable_requests().iter().filter_map(first_match).find(|rule| rule.records())
     }
 }
 
@@ -113,6 +127,10 @@ fn selects<T>(selector: &[T], matches: impl Fn(&T) -> bool) -> bool {
 }
 
 impl Rule {
+    fn records(&self) -> bool {
+        self.level.unwrap_or_default() != Level::None
+    }
+
     fn selects_resources(&self) -> bool {
         !self.resources.is_empty() || !self.namespaces.is_empty()
     }

@@ -117,3 +117,43 @@ fn invalid_policies_are_rejected() {
         assert!(AuditPolicy::parse(&format!("{HEADER}rules: {rules}")).is_err(), "{rules}");
     }
 }
+
+#[tokio::test]
+async fn change_feed_is_recorded_as_lists_without_bodies() {
+    let (api, log) = start(
+        "rules:
+- {level: None, nonResourceURLs: ['*']}
+- {level: RequestResponse, verbs: [list], namespaces: [default], resources: [{resources: [secrets]}]}",
+    )
+    .await;
+    for (namespace, name) in [("default", "a"), ("default", "b"), ("kube-system", "c")] {
+        let secret = json!({"metadata": {"name": name}});
+        api.post(&format!("/api/v1/namespaces/{namespace}/secrets"), &secret).await.expect(201);
+    }
+    api.get("/xebec/v1/changes?since=1&exclude=secrets").await.expect(200);
+    assert!(log.take().is_empty());
+    api.get("/xebec/v1/changes?since=1&objects=true").await.expect(200);
+    let events = log.take();
+    assert_eq!(events.len(), 1, "{events:?}");
+    assert_eq!(
+        events[0]["objectRef"],
+        json!({"apiVersion": "v1", "resource": "secrets", "namespace": "default"})
+    );
+    assert_eq!(events[0].get("responseObject"), None);
+}
+
+#[tokio::test]
+async fn administrative_requests_follow_the_rules_for_secrets_and_writes() {
+    for (rules, expected) in [
+        ("{level: Metadata, resources: [{resources: [secrets]}]}, {level: None}", 1),
+        ("{level: None, resources: [{resources: [secrets]}]}, {level: Request, verbs: [create]}", 1),
+        ("{level: None, nonResourceURLs: ['*']}, {level: Metadata}", 1),
+        ("{level: None, nonResourceURLs: [/xebec/v1/master-tokens]}, {level: Metadata}", 0),
+        ("{level: None, users: [admin]}, {level: Metadata}", 0),
+        ("{level: Metadata, resources: [{resources: [pods]}]}", 0),
+    ] {
+        let (api, log) = start(&format!("omitStages: [RequestReceived]\nrules: [{rules}]")).await;
+        api.post("/xebec/v1/master-tokens", &json!({})).await;
+        assert_eq!(log.take().iter().filter(|event| event["verb"] == "post").count(), expected, "{rules}");
+    }
+}
