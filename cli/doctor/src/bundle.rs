@@ -1,9 +1,9 @@
 //! The support bundle: a gzipped tar archive of text files that describe a host and its cluster.
 //!
 //! It is built from a list of what to include, never by copying a directory. Keys, kubeconfigs, the store, the
-//! environment, pods and their logs are not on that list.
+//! environment, audit logs, pods and their logs are not on that list.
 
-mod redact;
+mod settings;
 
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
@@ -83,12 +83,13 @@ impl Bundle {
             self.add_file("host", path);
         }
         if let Ok(text) = files::read_to_string(settings) {
-            self.add("host/config.yaml".to_owned(), &redact::settings(&text));
+            self.add("host/config.yaml".to_owned(), &settings::redacted(&text));
         }
         self.add_outputs("host", &HOST_COMMANDS)?;
         self.add_outputs("host", &NETWORK_COMMANDS)?;
         for log in installation.logs.iter().flat_map(fs::read_dir).flatten().flatten() {
-            if log.path().extension().is_some_and(|extension| extension == "log") {
+            let is_audit_log = log.file_name().to_string_lossy().starts_with("audit-");
+            if !is_audit_log && log.path().extension().is_some_and(|extension| extension == "log") {
                 self.add_file("logs", &log.path());
             }
         }

@@ -90,7 +90,16 @@ impl Reference {
                     None => false,
                 };
                 if !is_excused {
-                    let (is, was) = (found.show(path), expected.show(path));
+                    let (mut is, mut was) = (found.show(path), expected.show(path));
+                    // Findings go into reports, which must not contain the values of Secrets.
+                    if name.resource == "secrets" && path.starts_with("data.") {
+                        if found.has(path) {
+                            is = "a different value".to_owned();
+                        }
+                        if expected.has(path) {
+                            was = "the expected value".to_owned();
+                        }
+                    }
                     different.push(format!("{name}: {path} is {is} instead of {was}"));
                 }
             }

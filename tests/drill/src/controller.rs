@@ -124,7 +124,8 @@ async fn run_seeds(
         campaign
             .remark(print, format!("not compared, as they differ without faults: {}", volatile.join(", ")));
     }
-    let baseline = Baseline { reference, writes_max: 100 + 3 * writes };
+    let baseline =
+        Baseline { reference, writes_max: 100 + 3 * writes, secrets: first.secrets().cloned().collect() };
     let planner = Planner { trace: &first.trace, writing_steps: options.writing_steps() };
     let mut wanted = options.nemeses.clone();
     wanted.extend(options.inject.iter().map(Fault::nemesis));

@@ -63,6 +63,7 @@ pub use crate::file::Drill;
 use crate::file::spec::Procedure;
 use crate::harness::Harness;
 use crate::nemesis::Target;
+use crate::observer::Observer;
 pub use crate::options::Options;
 pub use crate::recorder::Printer;
 use crate::recorder::{Recorder, interrupted};
@@ -97,6 +98,11 @@ async fn run_drill(options: &Options, recorder: &Arc<Recorder>, print: &Printer)
     let _dashboard = match &cluster.temporary {
         Some(temporary) if options.step => Some(show_access(&temporary.client(), print).await?),
         _ => None,
+    };
+    // A live drill runs no commands and no application, so it has no reason to read the cluster's Secrets.
+    let _secrets = match &cluster.temporary {
+        Some(_) => Some(Observer::of_secrets(&cluster.apis, recorder).await?),
+        None => None,
     };
     let mut harness =
         Harness { cluster: &cluster, recorder, options, random: StdRng::seed_from_u64(options.seed) };

@@ -40,8 +40,27 @@ impl Observer {
     pub(crate) async fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>) -> Result<Observer> {
         let collections: [(&str, Handler); 3] =
             [("/api/v1/nodes", record_node), ("/api/v1/pods", record_pod), ("/api/v1/events", narrate_event)];
+        Observer::of(&collections, apis, recorder).await
+    }
+
+    /// Collects the values of all Secrets, so that the report can mask them. The first master must serve.
+    pub(crate) async fn of_secrets(apis: &[Arc<Api>], recorder: &Arc<Recorder>) -> Result<Observer> {
+        let remember: Handler = |recorder, secret, _| {
+            // Most values of a bootstrap token are ordinary words, and the token is recognized by its shape.
+            if secret["type"] != "bootstrap.kubernetes.io/token" {
+                recorder.secrets.lock().add_secret(secret);
+            }
+        };
+        Observer::of(&[("/api/v1/secrets", remember)], apis, recorder).await
+    }
+
+    async fn of(
+        collections: &[(&'static str, Handler)],
+        apis: &[Arc<Api>],
+        recorder: &Arc<Recorder>,
+    ) -> Result<Observer> {
         let mut tasks = JoinSet::new();
-        for (path, handle) in collections {
+        for &(path, handle) in collections {
             let list = apis[0].get(path).await?;
             for object in list["items"].as_array().into_iter().flatten() {
                 handle(recorder, object, Presence::Listed);

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use checker::{Fault, Finding, History, Note, ProbeSample, Verdict};
 use parking_lot::{Mutex, MutexGuard};
+use redact::SecretValues;
 
 use crate::clock::Clock;
 use crate::pressure;
@@ -66,6 +67,8 @@ impl Trend {
 /// Records and narrates one run. Members are indexes here, and one more than that in the history.
 pub(crate) struct Recorder {
     pub(crate) clock: Clock,
+    /// The values that are masked when the run ends.
+    pub(crate) secrets: Mutex<SecretValues>,
     print: Printer,
     history: Mutex<History>,
     progress: Mutex<BTreeMap<usize, Progress>>,
@@ -85,6 +88,7 @@ impl Recorder {
     pub(crate) fn new(print: Printer) -> Arc<Recorder> {
         let recorder = Arc::new(Recorder {
             clock: Clock::start(),
+            secrets: Mutex::default(),
             print,
             history: Mutex::default(),
             progress: Mutex::default(),

@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use checker::availability::Availability;
 use checker::{Fault, Finding, History, Verdict};
+use redact::SecretValues;
 use serde_json::{Value, json};
 
 pub use self::html::html;
@@ -72,7 +73,34 @@ impl Run {
         let mut run = Run::new(name, system, seed, replay, run);
         // The error explains the other unknown verdicts, so it is the one to report.
         run.findings.sort_by_key(|finding| Some(finding) != incomplete.as_ref());
+        run.mask(&recorder.secrets.lock());
         Ok(run)
+    }
+
+    /// Masks `secrets` in every text that can quote a command, its output or an object.
+    pub(crate) fn mask(&mut self, secrets: &SecretValues) {
+        let History { notes, probes, findings, expected_violations, .. } = &mut self.history;
+        let mut texts: Vec<&mut String> = notes.iter_mut().map(|note| &mut note.text).collect();
+        texts.extend(probes.values_mut().flatten().filter_map(|sample| sample.error.as_mut()));
+        for Finding { rule, evidence, verdict } in findings.iter_mut().chain(&mut self.findings) {
+            texts.extend([rule, evidence]);
+            match verdict {
+                Verdict::Pass => {}
+                Verdict::Violation { what, counterexample, highlights } => {
+                    texts.extend([what, counterexample]);
+                    texts.extend(highlights.iter_mut().map(|highlight| &mut highlight.text));
+                }
+                Verdict::Unknown { why } => texts.push(why),
+            }
+        }
+        for text in texts {
+            secrets.mask(text);
+        }
+        // These keys must stay equal to the rules of the findings.
+        for (mut rule, reason) in std::mem::take(expected_violations) {
+            secrets.mask(&mut rule);
+            expected_violations.insert(rule, reason);
+        }
     }
 
     /// Returns the verdict on all rules.

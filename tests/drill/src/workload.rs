@@ -137,14 +137,32 @@ impl<'a, S: Site> Workload<'a, S> {
 
     /// Runs a client command, which must succeed.
     pub(crate) async fn command(&self, args: &[String]) -> Result<()> {
-        self.recorder.note(format!("xebec {}", args.join(" ")));
+        self.remember_literals(args);
+        self.recorder.note(format!("xebec {}", redact::text(&args.join(" "))));
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         self.narrate(&self.client.run(&args, "").await?);
         Ok(())
     }
 
+    /// Takes the values of `create secret` from its arguments, because the Secret never appears if the command fails.
+    fn remember_literals(&self, args: &[String]) {
+        if !args.iter().any(|arg| arg == "secret") {
+            return;
+        }
+        for (previous, arg) in args.iter().zip(args.iter().skip(1)) {
+            let literal = if previous == "--from-literal" {
+                Some(arg.as_str())
+            } else {
+                arg.strip_prefix("--from-literal=")
+            };
+            if let Some((_, value)) = literal.and_then(|literal| literal.split_once('=')) {
+                self.recorder.secrets.lock().add_value(value.as_bytes());
+            }
+        }
+    }
+
     fn narrate(&self, output: &str) {
-        for line in output.lines() {
+        for line in redact::text(output).lines() {
             self.recorder.note(line);
         }
     }

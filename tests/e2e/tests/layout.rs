@@ -78,7 +78,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("worker", &["cluster", "store", "auth", "client", "kubelet", "network", "proxy"]),
-    ("doctor", &["cluster", "client", "network", "problem-detector", "proxy"]),
+    ("redact", &[]),
+    ("doctor", &["cluster", "redact", "client", "network", "problem-detector", "proxy"]),
     // Depends on `master`, so no master can link the rollback (ADR 27).
     (
         "envtest",
@@ -120,7 +121,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "apiserver",
         ],
     ),
-    ("drill", &["kubeconfig", "client", "network", "checker"]),
+    ("drill", &["kubeconfig", "redact", "client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
     // Watches a member's directory for a snapshot in progress, and runs the agents of hollow nodes.
     ("bench", &["kubeconfig", "client", "kubelet", "proxy", "store-raft"]),

@@ -305,7 +305,8 @@ impl RuntimeManager {
             };
             if let Err(error) = result {
                 let pod = PodIdentity::of(pod).log_name();
-                tracing::warn!(%error, %pod, container = name, "postStart hook failed");
+                // A support bundle masks the line from `hook_error` on, because it has the output of the hook.
+                tracing::warn!(%pod, container = name, hook_error = ?error.to_string(), "postStart hook failed");
                 // Hook output may be sensitive, and events are more widely readable than pods and logs.
                 self.node.events.warning(object_ref, "FailedPostStartHook", "PostStartHook failed");
                 return Err(StartFailure::HookFailed { id, error: error.to_string() });
@@ -408,7 +409,8 @@ impl RuntimeManager {
             };
             if let Err(error) = result {
                 let pod = PodIdentity::of(pod).log_name();
-                tracing::warn!(%error, %pod, container = %container.name, "preStop hook failed");
+                // A support bundle masks the line from `hook_error` on, because it has the output of the hook.
+                tracing::warn!(%pod, container = %container.name, hook_error = ?error.to_string(), "preStop hook failed");
                 self.node.events.warning(object_ref.clone(), "FailedPreStopHook", "PreStopHook failed");
             }
         }

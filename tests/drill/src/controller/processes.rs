@@ -56,7 +56,7 @@ pub(super) fn are_asleep(groups: &[Pid], kubeconfig: &Path) -> bool {
     process::all().filter(is_member).all(|pid| process::is_in_state(pid, &['S', 'Z']))
 }
 
-/// Returns the last lines of a log.
+/// Returns the last lines of a log, without what looks like a credential.
 pub(super) fn tail(log: &Path, lines: usize) -> String {
     let mut bytes = Vec::new();
     let read = File::open(log).and_then(|mut file| {
@@ -66,7 +66,7 @@ pub(super) fn tail(log: &Path, lines: usize) -> String {
     if let Err(error) = read {
         return format!("there is no log: {error}");
     }
-    let text = String::from_utf8_lossy(&bytes);
+    let text = redact::text(&String::from_utf8_lossy(&bytes));
     let all: Vec<&str> = text.lines().collect();
     all[all.len().saturating_sub(lines)..].join("\n")
 }

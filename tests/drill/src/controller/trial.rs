@@ -11,6 +11,7 @@ use checker::controllers::{ObjectName, Reference, Request, Trace};
 use checker::{Finding, Verdict};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use redact::SecretValues;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
@@ -45,6 +46,8 @@ pub(super) struct Baseline {
     pub(super) reference: Reference,
     /// More writes than this in response to one step or fault are a loop, however slow the host is.
     pub(super) writes_max: usize,
+    /// The Secrets of the reference, which a finding may quote as the expected value of another object.
+    pub(super) secrets: Vec<Value>,
 }
 
 /// A finished run.
@@ -58,7 +61,30 @@ pub struct Trial {
     pub(crate) trace: Trace,
     /// The end of the controller's output.
     pub(crate) log: String,
+    /// The replay command for reports. The controller's arguments may contain credentials.
+    pub(crate) masked_replay: String,
     pub(super) has_lease: bool,
+}
+
+impl Trial {
+    /// Returns every version of every Secret of the run.
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &Value> {
+        self.trace
+            .changes
+            .iter()
+            .filter(|change| change.name.resource == "secrets")
+            .map(|change| &change.object)
+    }
+
+    /// Masks `secrets` in everything that a report shows. The objects of the trace stay intact for comparisons.
+    fn mask(&mut self, secrets: &SecretValues) {
+        self.run.mask(secrets);
+        secrets.mask(&mut self.log);
+        secrets.mask(&mut self.masked_replay);
+        for field in self.trace.changes.iter_mut().flat_map(|change| &mut change.fields) {
+            secrets.mask(field);
+        }
+    }
 }
 
 /// Runs the workload under `faults`. A run that cannot complete has an unknown verdict.
@@ -91,14 +117,28 @@ pub(super) async fn run(
     findings.extend(runner.reference.map(|reference| reference.check_deletions(&state.trace)));
     findings.extend_from_slice(&history.findings);
     let (name, system) = (options.drill.name().to_owned(), options.command.join(" "));
-    Ok(Trial {
-        run: Run { name, system, seed, replay: options.replay(seed, &state.injected), history, findings },
+    let replay = options.replay(seed, &state.injected);
+    let mut trial = Trial {
+        masked_replay: mask_command(&replay),
+        run: Run { name, system, seed, replay, history, findings },
         injected: state.injected.clone(),
         duration: bed.since(0),
         trace: state.trace.clone(),
         log: tail(&bed.log(), LOG_LINES),
         has_lease: state.leader.is_some(),
-    })
+    };
+    let mut secrets = recorder.secrets.lock();
+    for secret in trial.secrets().chain(baseline.iter().flat_map(|baseline| &baseline.secrets)) {
+        secrets.add_secret(secret);
+    }
+    trial.mask(&secrets);
+    Ok(trial)
+}
+
+/// Masks only the controller's part of a replay command: a flag such as `--ignore secrets:data` holds no credential.
+fn mask_command(replay: &str) -> String {
+    let (own, command) = replay.split_once(" -- ").unwrap_or((replay, ""));
+    format!("{own} -- {}", redact::text(command))
 }
 
 /// The state of a wait.
@@ -159,7 +199,7 @@ impl Runner<'_> {
                         .await
                 }
                 Step::Xebec(args) => {
-                    let title = format!("step {number}: xebec {}", args.join(" "));
+                    let title = format!("step {number}: xebec {}", redact::text(&args.join(" ")));
                     self.insist(&title, *timeout, async || self.workload.command(args).await).await
                 }
                 Step::Wait(wait) => {

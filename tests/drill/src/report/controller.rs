@@ -20,7 +20,7 @@ pub fn html(campaign: &Campaign) -> String {
     let trial = campaign.decisive();
     let run = &trial.run;
     let mut page = head(&format!("Controller: {}", run.name), &badge(&campaign.verdict));
-    page += &format!("<p><code>{}</code></p>", escape(&run.replay));
+    page += &format!("<p><code>{}</code></p>", escape(&trial.masked_replay));
     page += &alerts(run, &campaign.verdict);
     let mut faults = String::new();
     for note in &run.history.notes {
@@ -248,7 +248,7 @@ pub fn junit(campaign: &Campaign) -> String {
         count("unknown")
     );
     for (name, trial, verdict) in &cases {
-        let detail = xml(&format!("{verdict}\nreplay: {}", trial.run.replay));
+        let detail = xml(&format!("{verdict}\nreplay: {}", trial.masked_replay));
         let result = match verdict {
             Verdict::Pass => String::new(),
             Verdict::Violation { what, .. } => {

@@ -42,11 +42,11 @@ pub(super) struct Checker<'a, 'w, S> {
 pub(crate) fn describe(check: &Check) -> String {
     match check {
         Check::Http(http) => format!("service/{} responds", http.service),
-        Check::Exec(exec) => format!("`{}` succeeds in {}", exec.command.join(" "), exec.pod),
+        Check::Exec(exec) => format!("`{}` succeeds in {}", redact::text(&exec.command.join(" ")), exec.pod),
         Check::Condition(ConditionCheck { object, name, status, .. }) => {
             format!("{object} has {name}={}", status.as_deref().unwrap_or("True"))
         }
-        Check::Run(command) => format!("`{}` succeeds", command.join(" ")),
+        Check::Run(command) => format!("`{}` succeeds", redact::text(&command.join(" "))),
         Check::Appends(path) => format!("{} grows", path.display()),
         Check::Up(probe) => format!("{probe} is up"),
         Check::Down(probe) => format!("{probe} is down"),
@@ -175,7 +175,12 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
         command.env("KUBECONFIG", &self.workload.client.kubeconfig).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.with_context(|| format!("failed to start {program}"))?;
         let printed = [output.stdout, output.stderr].concat();
-        ensure!(output.status.success(), "{} ({})", String::from_utf8_lossy(&printed).trim(), output.status);
+        ensure!(
+            output.status.success(),
+            "{} ({})",
+            redact::text(String::from_utf8_lossy(&printed).trim()),
+            output.status
+        );
         Ok(())
     }
 

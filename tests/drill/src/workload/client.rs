@@ -40,12 +40,13 @@ impl Client {
             child.wait_with_output().await
         };
         let output = tokio::time::timeout(COMMAND_TIMEOUT, finished).await;
-        let output =
-            output.with_context(|| format!("`xebec {}` ran for {COMMAND_TIMEOUT:?}", args.join(" ")))??;
+        let output = output.with_context(|| {
+            format!("`xebec {}` ran for {COMMAND_TIMEOUT:?}", redact::text(&args.join(" ")))
+        })??;
         ensure!(
             output.status.success(),
             "{} ({})",
-            String::from_utf8_lossy(&output.stderr).trim(),
+            redact::text(String::from_utf8_lossy(&output.stderr).trim()),
             output.status
         );
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -154,6 +154,7 @@ fn bundle_has_no_secrets(cluster: &Cluster) -> Result<()> {
     let token = fs::read_to_string(cluster.dir().join("join-token"))?;
     let key = fs::read_to_string(cluster.dir().join("pki/ca.key"))?;
     fs::write(cluster.dir().join("logs/careless.log"), format!("kept line\nusing {token}\n{key}"))?;
+    fs::write(cluster.dir().join("logs/audit-master-1.log"), "/exec?command=hunter2\n")?;
     cluster.kubectl()?.ok(&["annotate", "node", "worker-1", "example.com/note=hunter2"])?;
     let path = cluster.dir().with_file_name("support.tar.gz");
     expect_failure(&doctor(cluster, &["--bundle", &path.display().to_string()])?, &["inet host c"])?;

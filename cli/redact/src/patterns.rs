@@ -1,10 +1,7 @@
 //! Removes credentials from text. Xebec logs none, but other programs and operators' mistakes may.
 
-use std::collections::BTreeMap;
+use crate::MASK;
 
-use serde_json::Value;
-
-const MASK: &str = "REDACTED";
 /// The beginnings of join tokens, recovery keys, JSON Web Tokens and AWS access key IDs.
 const PREFIXES: [&str; 6] = ["xebec1.", "AGE-SECRET-KEY-", "xebec-recovery-", "eyJ", "AKIA", "ASIA"];
 /// Parts of a name that announce a credential as its value.
@@ -20,26 +17,15 @@ const SECRET_NAMES: [&str; 10] = [
     "key-data",
     "recovery-key",
 ];
+/// After these, runc quotes a container's variable and the kubelet a hook's output. Either may come from a Secret.
+const QUOTATIONS: [&str; 2] = ["invalid environment variable", "hook_error"];
+/// Marks an audit event, which names users and objects and can hold a whole Secret.
+const AUDIT_EVENT: &str = "\"audit.k8s.io/v1\"";
 /// A run of this many Base64 characters may be a key, also one whose PEM header is cut off.
 const ENCODED_CHARS_MIN: usize = 40;
 
-/// Returns the settings of a configuration file, without comments and credentials.
-pub(super) fn settings(yaml: &str) -> String {
-    // The error could quote the file.
-    let Ok(settings) = yaml_serde::from_str::<Option<BTreeMap<String, Value>>>(yaml) else {
-        return "# The file is not valid YAML.\n".to_owned();
-    };
-    let line = |(name, value): (String, Value)| {
-        let value = value.to_string();
-        // A value may be a flag of another command.
-        let is_secret = is_secret_name(&name) || is_secret_name(&value) || name.contains("key");
-        format!("{name}: {}\n", if is_secret { MASK } else { &value })
-    };
-    settings.into_iter().flatten().map(line).collect()
-}
-
 /// Masks what looks like a credential.
-pub(super) fn text(text: &str) -> String {
+pub fn text(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
     let mut is_in_key = false;
     for line in text.lines() {
@@ -47,18 +33,26 @@ pub(super) fn text(text: &str) -> String {
         if is_in_key || has_marker {
             is_in_key = !line.contains("-----END");
             result.push_str(MASK);
+        } else if line.contains(AUDIT_EVENT) {
+            result.push_str(MASK);
         } else {
-            let (before, value) = line.split_at(secret_value_start(line).unwrap_or(line.len()));
+            let quoted = QUOTATIONS.iter().filter_map(|marker| Some(line.find(marker)? + marker.len()));
+            let start = quoted.chain(secret_value_start(line)).min();
+            let (before, value) = line.split_at(start.unwrap_or(line.len()));
             result.extend(before.split_inclusive(is_separator).map(word));
             // There is no telling where the value ends.
             result.push_str(if value.is_empty() { "" } else { MASK });
         }
         result.push('\n');
     }
+    if !text.ends_with('\n') {
+        result.pop();
+    }
     result
 }
 
-fn is_secret_name(name: &str) -> bool {
+/// Returns whether a setting with this name is likely to hold a credential.
+pub fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     SECRET_NAMES.iter().any(|secret| name.contains(secret))
 }
@@ -110,9 +104,11 @@ fn word(with_separator: &str) -> String {
 
 /// Recognizes `[a-z0-9]{6}.[a-z0-9]{16}`.
 fn is_bootstrap_token(text: &str) -> bool {
-    text.trim_end_matches('.')
-        .split_once('.')
-        .is_some_and(|(id, secret)| id.len() == 6 && secret.len() == 16 && !secret.contains('.'))
+    !text.contains(char::is_uppercase)
+        && text
+            .trim_end_matches('.')
+            .split_once('.')
+            .is_some_and(|(id, secret)| id.len() == 6 && secret.len() == 16 && !secret.contains('.'))
 }
 
 /// Tells Base64 from paths and hexadecimal IDs by its mix of characters.
@@ -138,12 +134,15 @@ mod tests {
             "xebec worker --token hunter2 --name a",
             "AWS_SECRET_ACCESS_KEY=hunter2",
             r#"msg="{\"password\": \"a hunter2\"}""#,
+            r#"runc create failed: invalid environment variable "DB=hunter2\x00""#,
+            r#"{"apiVersion":"audit.k8s.io/v1","requestObject":{"data":{"db":"hunter2"}}}"#,
+            r#"preStop hook failed pod=a/b hook_error="exit code 1: hunter2""#,
             "password = 'hunter2'",
             "https://bucket/object?X-Amz-Signature=hunter2",
             "-----BEGIN EC PRIVATE KEY-----\nhunter2\n-----END EC PRIVATE KEY-----",
             "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQghunter2",
         ] {
-            let redacted = text(&format!("{line}\nnext"));
+            let redacted = text(&format!("{line}\nnext\n"));
             assert!(!redacted.contains("hunter2") && redacted.ends_with("\nnext\n"), "{redacted}");
         }
     }
@@ -158,12 +157,5 @@ mod tests {
         ] {
             assert_eq!(text(line), line);
         }
-    }
-
-    #[test]
-    fn settings_lose_credentials_and_comments() {
-        let yaml = "#token: hunter2\ntoken: >\n  hunter2\nname: a\nworker-arg: [--token, hunter2]\n";
-        assert_eq!(settings(yaml), "name: \"a\"\ntoken: REDACTED\nworker-arg: REDACTED\n");
-        assert!(!settings("token: [hunter2").contains("hunter2"));
     }
 }
