@@ -44,6 +44,7 @@ mod recover;
 mod resource_claims;
 mod runtimes;
 mod secrets_encryption;
+mod security;
 mod startup_errors;
 mod storage_migration;
 mod store_faults;
@@ -106,6 +107,7 @@ fn main() -> ExitCode {
         Group::new(history::SCENARIOS),
         Group::new(envtest::SCENARIOS),
         Group::new(secrets_encryption::SCENARIOS),
+        Group::new(security::SCENARIOS),
         Group::new(controller_process::SCENARIOS),
         Group::new(controller_faults::SCENARIOS),
         Group::new(storage_migration::SCENARIOS),
@@ -124,6 +126,7 @@ fn main() -> ExitCode {
         Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(drill_files::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(controller_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(security::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(fencing::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
