@@ -1,8 +1,8 @@
 //! Shared informers: local caches of API objects, kept current by list and watch. The client-go counterparts
 //! are `tools/cache.SharedIndexInformer` and `informers.SharedInformerFactory`.
 //!
-//! After the initial list, an informer relists only on `410 Gone`. Any other interrupted watch resumes from the
-//! last resourceVersion seen, including bookmarks.
+//! After the initial list, an informer relists only on `410 Gone` and on [`Informers::relist`]. Any other interrupted
+//! watch resumes from the last resourceVersion seen, including bookmarks.
 //!
 //! Events flow from `reflector` through `standby` into `store`, which notifies the handlers.
 //!
@@ -45,6 +45,7 @@ use component_base::{Health, Tasks};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Client, Resource};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 mod decode;
@@ -202,6 +203,8 @@ pub struct Informers {
     running: Mutex<Running>,
     tasks: Tasks,
     projected_form: Form,
+    /// Signals the reflectors to start over.
+    relists: watch::Sender<()>,
 }
 
 impl Informers {
@@ -212,6 +215,7 @@ impl Informers {
             running: Mutex::default(),
             tasks: Tasks::new(&Health::default()),
             projected_form: Form::Decoded,
+            relists: watch::Sender::new(()),
         }
     }
 
@@ -290,6 +294,16 @@ impl Informers {
         }
     }
 
+    /// Returns the highest resourceVersion that a shared informer is synced to.
+    pub fn newest_version(&self) -> u64 {
+        self.running.lock().shared.values().map(|store| store.synced_version()).max().unwrap_or(0)
+    }
+
+    /// Makes all informers list again, because the server may no longer have the history that they have seen.
+    pub fn relist(&self) {
+        self.relists.send_replace(());
+    }
+
     /// Stops all informers and waits for their tasks to exit.
     pub async fn stop(&self) {
         self.tasks.stop().await;
@@ -332,10 +346,20 @@ impl Informers {
         let job = reflector::JOB.named(format!("informer/{}", collection.kind));
         let reflector = Arc::new(Reflector::new(self.client.clone(), collection, buffer));
         let expiring = store.clone();
+        let relists = self.relists.clone();
         self.tasks.spawn(job, move |task| {
             let (reflector, store, stop) = (reflector.clone(), expiring.clone(), stop.clone());
+            let mut relists = relists.subscribe();
             async move {
-                stop.run_until_cancelled(futures::future::join(reflector.run(&task), store.expire())).await;
+                let reflect = async {
+                    loop {
+                        tokio::select! {
+                            () = reflector.run(&task) => {}
+                            Ok(()) = relists.changed() => {}
+                        }
+                    }
+                };
+                stop.run_until_cancelled(futures::future::join(reflect, store.expire())).await;
                 task.finish();
             }
         });

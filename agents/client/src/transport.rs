@@ -21,9 +21,11 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
 use kube::client::Body;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 use tower::{BoxError, Service};
 use transport::client::Incoming;
 use transport::tls::{ClientTls, TlsError};
@@ -72,7 +74,7 @@ pub struct ConnectConfig {
     /// Whether to connect to the leader and follow leadership changes. Otherwise the first reachable server
     /// is used until it fails.
     pub follow_leader: bool,
-    /// The result of [`Connection::wait_for_floor_above`] in an earlier run, or 0. With `follow_leader`, no request is
+    /// The [`Contact::floor`] of an earlier run, or 0. With `follow_leader`, no request is
     /// sent until a leader is known whose term began at this revision or later.
     pub leader_floor: u64,
     /// The program's name, sent as User-Agent.
@@ -100,6 +102,19 @@ pub enum ConnectError {
     },
 }
 
+/// What a client that follows the leader knows of the masters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Contact {
+    /// The revision at which the term of the latest leader began. No leader below it is followed.
+    pub floor: u64,
+    /// The number of voters that the current master last announced, or 0 before its first announcement.
+    pub voters: usize,
+    /// Whether the stream of that master's announcements is broken.
+    pub is_broken: bool,
+    /// How often a broken stream has been replaced by a working one.
+    pub reconnections: u64,
+}
+
 /// A client and the background task that handles its failover. Dropping the connection stops the task;
 /// existing clients keep using their current master.
 pub struct Connection {
@@ -111,7 +126,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Returns the client. It must be used on the tokio runtime that created the connection.
+    /// Returns the client. Unless it follows the leader, it must be used on the runtime that created the connection.
     pub fn client(&self) -> kube::Client {
         self.client.clone()
     }
@@ -128,11 +143,30 @@ impl Connection {
         tokio::time::timeout(wait, known).await.ok()?.ok()?.leader.clone()
     }
 
-    /// Waits until a leader has been followed whose term began after revision `known`, and returns that revision.
-    pub async fn wait_for_floor_above(&self, known: u64) -> u64 {
+    /// Returns what is known of the masters.
+    pub fn contact(&self) -> Contact {
+        self.target.borrow().contact
+    }
+
+    /// Waits until [`Connection::contact`] differs from `known`.
+    pub async fn wait_for_change(&self, known: Contact) {
         let mut target = self.target.subscribe();
-        let raised = target.wait_for(|target| target.floor > known).await;
-        raised.expect("invariant: the connection owns the sender").floor
+        target
+            .wait_for(|target| target.contact != known)
+            .await
+            .expect("invariant: the connection owns the sender");
+    }
+
+    /// Forgets the latest leader and lowers the floor, unless that is no longer `from`. The caller must have made sure
+    /// that this very leader was rolled back, because deposed leaders and superseded clusters are below the floor too.
+    pub fn lower_floor(&self, from: u64, to: u64) {
+        self.target.send_modify(|target| {
+            if target.contact.floor == from {
+                target.contact.floor = to;
+                target.leader = None;
+                target.refusal = Some(NO_LEADER_YET);
+            }
+        });
     }
 
     /// Replaces the list of masters that are polled for the leader.
@@ -201,6 +235,7 @@ fn start(config: ConnectConfig, target: Target) -> Connection {
         user_agent: header(&config.user_agent),
         bearer: config.bearer_token.as_deref().map(|token| header(&format!("Bearer {token}"))),
         request_timeout: config.request_timeout,
+        runtime: config.follow_leader.then(Handle::current),
     };
     let stop = CancellationToken::new();
     let (followed, follow_leader) = (target.clone(), config.follow_leader);
@@ -297,8 +332,8 @@ struct Target {
     /// The masters to poll for the leader.
     servers: Arc<[Uri]>,
     leader: Option<Leader>,
-    /// The revision at which the term of the latest leader began. Every restore and recovery starts above it.
-    floor: u64,
+    /// Has the floor, above which every restore and recovery starts.
+    contact: Contact,
     /// Why requests fail without being sent, if they do.
     refusal: Option<&'static str>,
     /// Canceled when the destination changes, which ends watches so that they resume on the new master.
@@ -324,7 +359,7 @@ impl Target {
             base,
             servers,
             leader: None,
-            floor,
+            contact: Contact { floor, voters: 0, is_broken: false, reconnections: 0 },
             refusal,
             moved: CancellationToken::new(),
             deposed: CancellationToken::new(),
@@ -334,7 +369,7 @@ impl Target {
     }
 
     fn accepts(&self, leader: &Leader) -> bool {
-        leader.since().0 >= self.floor
+        leader.since().0 >= self.contact.floor
     }
 
     fn end_watches(&mut self) {
@@ -352,7 +387,7 @@ impl Target {
             self.base = base;
             self.is_lost = false;
         }
-        self.floor = leader.since().0;
+        self.contact.floor = leader.since().0;
         self.refusal = None;
         self.leader = Some(leader);
     }
@@ -501,7 +536,6 @@ async fn wait_for_poll(coverage: &mut watch::Receiver<Coverage>) {
 async fn follow_announcements(target: &watch::Sender<Target>, coverage: &watch::Sender<Coverage>) {
     let mut targets = target.subscribe();
     let mut subscriptions = Subscriptions::new(target.borrow().http.clone());
-    let mut was_ended = false;
     loop {
         let known = target.borrow().leader.as_ref().map(Leader::since);
         let mut newer = subscriptions.leaders();
@@ -518,9 +552,16 @@ async fn follow_announcements(target: &watch::Sender<Target>, coverage: &watch::
         }
         subscriptions.update(&current.base);
         let has_ended = subscriptions.has_ended(&current.base);
-        if has_ended != was_ended {
-            was_ended = has_ended;
-            target.send_modify(|target| target.is_lost = has_ended);
+        if has_ended != current.contact.is_broken {
+            target.send_modify(|target| {
+                target.is_lost = has_ended;
+                target.contact.is_broken = has_ended;
+                target.contact.reconnections += u64::from(!has_ended);
+            });
+        }
+        let voters = subscriptions.voter_count();
+        if voters > 0 && voters != current.contact.voters {
+            target.send_modify(|target| target.contact.voters = voters);
         }
         coverage.send_replace(match (&current.leader, current.refusal) {
             (Some(leader), None) => subscriptions.coverage(&current.base, leader),
@@ -563,6 +604,9 @@ struct Transport {
     user_agent: HeaderValue,
     bearer: Option<HeaderValue>,
     request_timeout: Duration,
+    /// The runtime that sends the requests. A connection is driven by the runtime that has opened it, so a caller on a
+    /// blocked runtime would otherwise stall the requests of all others, including a node's heartbeats.
+    runtime: Option<Handle>,
 }
 
 impl Service<Request<Body>> for Transport {
@@ -575,7 +619,10 @@ impl Service<Request<Body>> for Transport {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        Box::pin(self.clone().send(request))
+        let response = Box::pin(self.clone().send(request));
+        let Some(runtime) = &self.runtime else { return response };
+        let task = AbortOnDropHandle::new(runtime.spawn(response));
+        Box::pin(async move { task.await? })
     }
 }
 

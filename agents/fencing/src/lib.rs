@@ -2,13 +2,14 @@
 //! counterpart; the closest are Pacemaker's SBD and Self Node Remediation.
 //!
 //! A worker keeps a [`Permit`] for each pod, and lists those pods in the [`Record`] of its Lease. The leader marks
-//! that record as fenced when a [`Poll`] of the masters allows it.
+//! that record as fenced when a [`Poll`] of the masters allows it. A [`Tenure`] tells the worker from its clones.
 //!
 //! # Invariants
 //! - A pod's permit has expired, by the margin in [`Timing`], before a record that lists it is marked as fenced.
 //! - Times are readings of [`now`], and are compared only on the host that took them.
 //! - Everything but [`now`] is pure, and `tests/model` checks it.
 
+mod holder;
 mod permit;
 mod promises;
 mod record;
@@ -17,8 +18,9 @@ use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 
+pub use holder::{CONTENDER_ANNOTATION, Claim, HOLDER_ANNOTATION, Holder, Right, Sightings, Stamp, Tenure};
 pub use permit::{Permit, Timing};
-pub use promises::{Answer, PATH, Poll, Promises, Question, Voters, Witnesses};
+pub use promises::{Answer, OnlyMaster, PATH, Poll, Promises, Question, Voters, Witnesses};
 pub use record::{ANNOTATION, LEASE_NAMESPACE, Phase, Record};
 
 /// The label with which a pod or a namespace opts in.

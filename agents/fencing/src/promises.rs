@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::holder::{Claim, Stamp};
 use crate::permit::Timing;
 
 /// The endpoint of every master that takes a [`Question`] and returns an [`Answer`]. It needs no quorum.
@@ -17,12 +18,16 @@ pub const PATH: &str = "/xebec/v1/fencing";
 pub type Voters = BTreeMap<u64, String>;
 
 /// A request to [`PATH`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
     /// Changes nothing.
     Status,
     /// Asks for a promise, which a master gives only while it has no leader.
     Promise,
+    /// Like `Status`, from a worker. Promises to other nodes do not count in the answer.
+    NodeStatus,
+    /// Like `Promise`, from one copy of a worker. A master promises to only one copy.
+    PromiseTo(Claim),
 }
 
 /// A response of [`PATH`].
@@ -37,6 +42,28 @@ pub struct Answer {
     pub is_promise: bool,
     /// See [`Promises::quiet_for`].
     pub quiet_for: Duration,
+    /// Whether the master has refused a promise because another copy of the worker holds the fence.
+    #[serde(default)]
+    pub has_rival: bool,
+    /// For [`Question::NodeStatus`]; see [`crate::Sightings::renewal_age`].
+    pub renewal_age: Option<(Stamp, Duration)>,
+    /// Set if the master is the only voter and holds the leader lease.
+    pub only_master: Option<OnlyMaster>,
+}
+
+/// How far the only master of a cluster has come. No other master can notice its rollback, so its workers do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OnlyMaster {
+    /// The cluster ID, which every restore and recovery changes.
+    pub cluster: String,
+    /// The URL of its API server.
+    pub url: String,
+    /// Its Raft term.
+    pub term: u64,
+    /// The revision at which that term began.
+    pub since: u64,
+    /// Its current revision.
+    pub revision: u64,
 }
 
 /// What one master has promised. A promise covers all nodes.
@@ -79,13 +106,20 @@ impl Witnesses {
         self.0 = members;
     }
 
-    /// Returns whether every majority includes one of the masters that have `promised`.
-    pub fn are_blocked_by(&self, promised: &BTreeSet<u64>) -> bool {
-        !self.0.is_empty() && self.0.difference(promised).count() <= self.0.len() / 2
+    /// Returns whether the answers of `masters` decide a round. Such a set shares a master with every majority, so the
+    /// leader cannot fence, and with every other such set, so a clone cannot win a round too.
+    pub fn are_decided_by(&self, masters: &BTreeSet<u64>) -> bool {
+        // An only master is its own quorum. Counting no promise of it spares workers the wait after its restart.
+        if self.0.len() < 2 {
+            return false;
+        }
+        let count = self.0.intersection(masters).count();
+        let breaks_tie = self.0.first().is_some_and(|first| masters.contains(first));
+        2 * count > self.0.len() || (2 * count == self.0.len() && breaks_tie)
     }
 }
 
-/// The leader's inquiry into the masters' promises.
+/// An inquiry into the masters' promises, by the leader or by a worker that waits for its Lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Poll {
     started: Duration,
@@ -109,7 +143,17 @@ impl Poll {
     /// Returns whether a renewal that names `witnesses`, and was first seen committed at `seen`, may be marked as
     /// fenced. That write must be conditional on the renewal.
     pub fn allows_fencing(&self, timing: Timing, seen: Duration, witnesses: &BTreeSet<u64>) -> bool {
-        let has_majority = witnesses.intersection(&self.consenting).count() > witnesses.len() / 2;
-        timing.is_overdue(seen, self.started) && (witnesses.is_empty() || has_majority)
+        timing.is_overdue(seen, self.started) && (witnesses.is_empty() || self.has_majority(witnesses))
+    }
+
+    /// Returns whether a worker may replace a renewal that names `witnesses`. `seen` is a time by which that renewal
+    /// had committed, or `None` if it is the worker's own. The write must be conditional on the renewal.
+    pub fn allows_takeover(&self, timing: Timing, seen: Option<Duration>, witnesses: &BTreeSet<u64>) -> bool {
+        let is_overdue = seen.is_none_or(|seen| timing.is_overdue(seen, self.started));
+        is_overdue && (witnesses.len() < 2 || self.has_majority(witnesses))
+    }
+
+    fn has_majority(&self, witnesses: &BTreeSet<u64>) -> bool {
+        witnesses.intersection(&self.consenting).count() > witnesses.len() / 2
     }
 }

@@ -136,6 +136,8 @@ pub struct FencingConfig {
     pub watchdog: Option<PathBuf>,
     /// The node's credentials for reaching each master. Without them, any long loss of quorum stops the pods.
     pub tls: Option<watch::Receiver<client::ClientTls>>,
+    /// A runtime that does no work for pods, on which the node's Lease is renewed. The default is the kubelet's own.
+    pub runtime: Option<tokio::runtime::Handle>,
 }
 
 /// Settings of graceful node shutdown.
@@ -247,7 +249,12 @@ impl KubeletConfig {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: None,
             pod_logs_dir: root_dir.join("logs"),
-            fencing: FencingConfig { state_dir: root_dir.join("fence"), watchdog: None, tls: None },
+            fencing: FencingConfig {
+                state_dir: root_dir.join("fence"),
+                watchdog: None,
+                tls: None,
+                runtime: None,
+            },
             container_logs_dir: None,
             prefers_host_layout: false,
             root_dir,

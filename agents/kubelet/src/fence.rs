@@ -1,16 +1,21 @@
 //! The worker's side of [`fencing`]: the permits of its fenced pods. Upstream's kubelet has no counterpart.
 //!
-//! `renewal` arms and extends them with the node's Lease, and `promises` without a quorum. Pod workers start nothing
-//! without one. They reach the `enforcer` process through `files`. A node without such pods has neither.
+//! `arming` does the work for each pod. `renewal` extends the permits with the node's Lease, and `promises` without a
+//! quorum; neither waits for `arming`. Pod workers start nothing without a permit. The permits reach the `enforcer`
+//! process through `files`. `contest` and `standing` deal with other hosts that run under this node's name.
 
+mod arming;
+pub(crate) mod contest;
 pub(crate) mod enforcer;
 mod files;
 pub(crate) mod launcher;
 pub(crate) mod promises;
 pub(crate) mod renewal;
+pub(crate) mod standing;
 mod watchdog;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +25,12 @@ use client::k8s_openapi::api::core::v1::{Namespace, Pod};
 use client::kube::ResourceExt;
 use client::{Informer, Informers, ObjectKey};
 use component_base::{Impact, Job, Task};
-use fencing::{LABEL, Permit, Timing, Voters, Witnesses};
+use fencing::{LABEL, Permit, Stamp, Tenure, Timing, Voters, Witnesses};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use self::files::{Markers, Order, Orders};
+use self::files::{Markers, Order, Orders, SavedTenure};
+use self::standing::Standing;
 use crate::cgroups;
 use crate::cgroups::hierarchy::Hierarchy;
 use crate::context::NodeContext;
@@ -35,7 +41,7 @@ const TIMING: Timing = Timing::STANDARD;
 const PERMIT_WAIT: Duration = Duration::from_secs(10);
 /// The interval at which the worker checks the deadlines itself. It is a small part of the margin.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const ARMING: Job = Job::new(
+pub(crate) const ARMING: Job = Job::new(
     "fence",
     Impact::Degraded,
     "fenced pods neither start nor fail over; check --fencing-watchdog, /run and the worker's directory",
@@ -51,9 +57,13 @@ pub(crate) struct Fence {
     state: Mutex<State>,
     /// Signals each change of the permits.
     changed: watch::Sender<()>,
-    /// Notified when a pod has opted in, so that it need not wait for the next renewal.
-    pub(crate) wants_renewal: Arc<Notify>,
-    arming: Task,
+    /// Notified when a pod has opted in.
+    wants_arming: Arc<Notify>,
+    /// Notified when a pod is ready to be listed, so that it need not wait for the next renewal.
+    pub(crate) wants_renewal: Notify,
+    standing: watch::Sender<Standing>,
+    /// Reports failures to write to the state directory.
+    saving: Task,
 }
 
 #[derive(Default)]
@@ -64,16 +74,39 @@ struct State {
     ordered_at: Option<Duration>,
     voters: Voters,
     witnesses: Witnesses,
-    /// Why the last renewal could not arm every pod.
-    obstacle: Option<String>,
+    tenure: Tenure,
+    /// The latest acknowledged renewal, until `arming` has confirmed its pods.
+    acknowledged: Option<Acknowledged>,
+    /// Counts the calls of [`Fence::revoke`]. A confirmation that began before one is void.
+    revocations: u64,
+    /// Why the enforcer does not follow its orders.
+    enforcer_problem: Option<String>,
+    /// Whether the Lease is marked as fenced.
+    is_fenced: bool,
+}
+
+struct Acknowledged {
+    sent: Duration,
+    /// The UIDs that the renewal listed.
+    pods: BTreeSet<String>,
 }
 
 struct Entry {
     permit: Permit,
     /// Whether the pod still opts in, as far as is known.
     is_wanted: bool,
+    /// Whether the enforcer has read its permit.
+    is_enforced: bool,
     /// Whether its marker is on the disk.
     is_marked: bool,
+    /// False from the acknowledgment of a renewal without the pod until a renewal with it is sent.
+    may_be_listed: bool,
+}
+
+impl Entry {
+    fn new(permit: Permit) -> Entry {
+        Entry { permit, is_wanted: true, is_enforced: false, is_marked: false, may_be_listed: true }
+    }
 }
 
 impl Fence {
@@ -83,18 +116,30 @@ impl Fence {
         informers: &Informers,
         pods: Informer<Pod>,
         boot_id: String,
+        standing: watch::Sender<Standing>,
     ) -> io::Result<Arc<Fence>> {
         let markers = Markers::below(&node.config.root_dir);
         let mut entries = BTreeMap::new();
         for uid in markers.list()? {
-            entries.insert(uid, Entry { permit: Permit::EXPIRED, is_wanted: true, is_marked: false });
+            entries.insert(uid, Entry::new(Permit::EXPIRED));
         }
+        let mut tenure = Tenure::default();
         if let Some(orders) = Orders::read(&node.config.fencing.state_dir)?
             && orders.boot_id == boot_id
         {
             for (uid, Order { permit, .. }) in orders.pods {
-                entries.insert(uid, Entry { permit, is_wanted: true, is_marked: false });
+                let is_armed = permit.allows_start(fencing::now()) && entries.contains_key(&uid);
+                if is_armed {
+                    tenure = Tenure::inherit(permit);
+                }
+                entries
+                    .insert(uid, Entry { is_enforced: is_armed, is_marked: is_armed, ..Entry::new(permit) });
             }
+        }
+        if let Some(saved) = SavedTenure::read(&node.config.fencing.state_dir)?
+            && saved.boot_id == boot_id
+        {
+            tenure = saved.tenure;
         }
         let fence = Arc::new(Fence {
             node,
@@ -102,13 +147,15 @@ impl Fence {
             namespaces: informers.metadata::<Namespace>(),
             boot_id,
             markers,
-            state: Mutex::new(State { entries, ..State::default() }),
+            state: Mutex::new(State { entries, tenure, ..State::default() }),
             changed: watch::Sender::new(()),
-            wants_renewal: Arc::default(),
-            arming: informers.health().register(ARMING),
+            wants_arming: Arc::default(),
+            wants_renewal: Notify::new(),
+            standing,
+            saving: informers.health().register(ARMING),
         });
-        notify_on_opt_in(&fence.pods, fence.wants_renewal.clone());
-        notify_on_opt_in(&fence.namespaces, fence.wants_renewal.clone());
+        notify_on_opt_in(&fence.pods, fence.wants_arming.clone());
+        notify_on_opt_in(&fence.namespaces, fence.wants_arming.clone());
         Ok(fence)
     }
 
@@ -122,17 +169,21 @@ impl Fence {
         let permit = self.state.lock().entries.get(runtime_uid(pod)).map(|entry| entry.permit);
         match permit {
             Some(permit) => permit.allows_start(fencing::now()),
-            None => !self.opts_in(pod),
+            None if is_static(pod) => true,
+            // Until the namespaces are known, any pod may turn out to be fenced and running on another copy.
+            None => self.namespaces.synced_version() > 0 && !self.opts_in(pod),
         }
     }
 
     /// Waits until `pod` may be started. If that takes long, records an Event with the reason and returns.
     pub(crate) async fn wait_for_permit(&self, pod: &Pod) {
-        self.wants_renewal.notify_one();
-        if tokio::time::timeout(PERMIT_WAIT, self.wait_until(|| self.allows_start(pod))).await.is_err() {
-            let obstacle = self.state.lock().obstacle.clone();
-            let reason =
-                obstacle.as_deref().unwrap_or("the masters have not confirmed that it is this node's");
+        let permitted = async {
+            self.namespaces.wait_for_version(1).await;
+            self.wants_arming.notify_one();
+            self.wait_until(|| self.allows_start(pod)).await;
+        };
+        if tokio::time::timeout(PERMIT_WAIT, permitted).await.is_err() {
+            let reason = self.obstacle(pod);
             let message = format!("The pod is fenced and cannot start yet: {reason}");
             self.node.events.warning(PodIdentity::of(pod).reference(None), "FenceNotArmed", message);
         }
@@ -148,10 +199,27 @@ impl Fence {
                 self.cgroups(uid).iter().for_each(|cgroup| cgroups::kill_processes(cgroup));
             }
             for uid in expired.iter().filter(|uid| !reported.contains(*uid)) {
-                tracing::warn!(uid, "stopped fenced pod because the node's lease was not renewed in time");
+                tracing::warn!(uid, "stopped fenced pod because this host has not renewed the node's lease");
             }
             reported = expired;
             tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns why `pod` has no permit.
+    fn obstacle(&self, pod: &Pod) -> String {
+        if let Standing::Waiting(reason) = &*self.standing.borrow() {
+            return reason.clone();
+        }
+        let state = self.state.lock();
+        if let Some(problem) = &state.enforcer_problem {
+            problem.clone()
+        } else if state.is_fenced {
+            "the masters have fenced this node and are still deleting its pods; see their logs".to_owned()
+        } else if state.entries.get(runtime_uid(pod)).is_some_and(|entry| !entry.is_marked) {
+            format!("the worker cannot write to {}; check that disk", self.node.config.root_dir.display())
+        } else {
+            "the masters have not confirmed that it is this node's".to_owned()
         }
     }
 
@@ -187,11 +255,51 @@ impl Fence {
     }
 
     /// Extends the permits by a renewal or a round of promises that was `sent` at this time.
-    fn extend(&self, state: &mut State, sent: Duration) -> io::Result<()> {
+    fn extend(&self, state: &mut State, sent: Duration) {
+        let now = fencing::now();
+        state.tenure.extend(TIMING, sent, now);
         for entry in state.entries.values_mut() {
-            entry.permit.extend(TIMING, sent, fencing::now());
+            entry.permit.extend(TIMING, sent, now);
         }
-        self.publish(state)
+        self.save(state);
+    }
+
+    /// Ends the confirmed permits at once, because their pods may run elsewhere. The clock of a machine that was paused
+    /// or rolled back does not show that they have expired.
+    fn revoke(&self, state: &mut State) {
+        for entry in state.entries.values_mut() {
+            if entry.permit.allows_start(fencing::now()) {
+                entry.permit = Permit::EXPIRED;
+            }
+        }
+        state.witnesses = Witnesses::default();
+        state.acknowledged = None;
+        state.revocations += 1;
+        self.save(state);
+    }
+
+    /// Leaves the node to another copy of this worker.
+    fn give_up(&self, state: &mut State) {
+        state.tenure.give_up();
+        self.revoke(state);
+    }
+
+    /// Draws the stamp of a request. Two copies of a machine may share the state of the kernel's random generator for
+    /// a while, so the stamp also depends on the nanosecond at which it is drawn.
+    fn draw_stamp(&self) -> Stamp {
+        let mut random = [0_u8; 16];
+        aws_lc_rs::rand::fill(&mut random).expect("invariant: the system has a random generator");
+        let mut hasher = DefaultHasher::new();
+        (random, fencing::now(), self.node.config.node_ip).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Writes the permits and the tenure, and reports a failure. A process that finds an outdated tenure takes itself
+    /// for a clone, which is safe.
+    fn save(&self, state: &State) {
+        let published = if state.entries.is_empty() { Ok(()) } else { self.publish(state) };
+        let tenure = SavedTenure { boot_id: self.boot_id.clone(), tenure: state.tenure.clone() };
+        self.saving.report(published.and(tenure.write(&self.node.config.fencing.state_dir)));
     }
 
     /// Passes the permits to the pod workers and the enforcer. After a failure, that keeps its earlier deadlines.

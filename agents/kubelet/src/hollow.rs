@@ -82,9 +82,8 @@ impl HollowKubelet {
         let mut backoff = lease::RETRY;
         let mut due_at = next_report();
         loop {
-            let renewed =
-                Box::pin(lease::renew(&self.client, &self.config, cached.take(), |_, _| None)).await;
-            let Ok((written, _)) = renewed else {
+            let renewed = Box::pin(lease::renew(&self.client, &self.config, cached.take())).await;
+            let Ok(written) = renewed else {
                 backoff.wait().await;
                 continue;
             };

@@ -9,6 +9,7 @@ use client::{Informer, kube};
 use component_base::{Health, Impact, Job, Task, Tasks};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::DEVICE_PLUGINS_DIR;
@@ -64,13 +65,19 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     spawn(api("node-status"), |it, task| {
         node::status_updater::run(it.workers, it.machine, it.allocatable, task).boxed()
     });
+    // A pod's system call can block the kubelet's threads, so the jobs that extend permits run elsewhere.
+    let heartbeat_runtime = parts.node.config.fencing.runtime.as_ref().map(Handle::enter);
     spawn(api("node-lease"), |it, task| {
-        node::lease::run(it.node, it.workers.fence.clone(), it.heartbeats, task).boxed()
+        node::lease::run(it.node, it.workers.fence.clone(), it.heartbeats, it.health, task).boxed()
     });
     spawn(api("fence-witnesses"), |it, task| {
         fence::promises::follow_voters(it.workers.fence.clone(), it.heartbeats, task).boxed()
     });
     spawn(api("fence-promises"), |it, _| fence::promises::collect(it.workers.fence.clone()).boxed());
+    drop(heartbeat_runtime);
+    spawn(fence::ARMING, |it, task| it.workers.fence.clone().keep_enforcer(task).boxed());
+    spawn(fence::ARMING, |it, task| it.workers.fence.clone().keep_markers(task).boxed());
+    spawn(fence::ARMING, |it, _| it.workers.fence.clone().keep_confirming(it.heartbeats).boxed());
     spawn(host("fence-deadlines"), |it, _| it.workers.fence.clone().back_up_enforcer().boxed());
     let network =
         Job::new("pod-network", Impact::Degraded, "check the host's links, routes and kernel modules");

@@ -76,7 +76,7 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::{Informers, Recorder, kube};
 use component_base::Tasks;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -172,7 +172,8 @@ async fn serve(
     let unreserved = machine.unreserved(limits.reserved);
     let pods = informers.selected::<Pod>(&format!("spec.nodeName={}", config.node_name));
     let heartbeats = informers.client();
-    let client = limit_concurrency(heartbeats.clone());
+    let standing = watch::Sender::new(fence::standing::Standing::Unknown);
+    let client = fence::standing::guard(limit_concurrency(heartbeats.clone()), standing.subscribe());
     let recorder = Recorder::new(client.clone(), "kubelet", &config.node_name);
     let (events, writer) = client::event_queue::channel(recorder);
     let registered = node::status::object(&config, &machine, allocatable, jiff::Timestamp::now());
@@ -207,7 +208,7 @@ async fn serve(
         &node.config.root_dir,
         vec![csi.handler(node.nodes.clone()), devices.clone(), claims.drivers.clone()],
     );
-    let fence = fence::Fence::load(node.clone(), informers, pods.clone(), machine.boot_id.clone())
+    let fence = fence::Fence::load(node.clone(), informers, pods.clone(), machine.boot_id.clone(), standing)
         .map_err(io_error("load the deadlines of fenced pods"))?;
     let workers = Arc::new(WorkerContext {
         fence,

@@ -15,6 +15,10 @@ pub struct Extension {
     pub handler: Arc<dyn ExtensionHandler>,
 }
 
+/// The name of the node that has sent a request, in the request's extensions.
+#[derive(Clone)]
+pub(crate) struct CallingNode(pub(crate) String);
+
 /// The handler of an [`Extension`].
 #[async_trait]
 pub trait ExtensionHandler: Send + Sync + 'static {
@@ -25,6 +29,15 @@ pub trait ExtensionHandler: Send + Sync + 'static {
     /// as a list of them, as every [`ExtensionHandler::download`] is.
     fn reveals_secrets(&self, _body: &[u8]) -> bool {
         false
+    }
+
+    /// Like [`ExtensionHandler::handle`], for a request that is authenticated as the node with this name.
+    async fn handle_for_node(
+        &self,
+        _node: &str,
+        body: &[u8],
+    ) -> Result<serde_json::Value, apimachinery::ApiError> {
+        self.handle(body).await
     }
 
     /// Returns the JSON response to a GET request. Must not block.

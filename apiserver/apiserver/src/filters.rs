@@ -31,6 +31,7 @@ use crate::audit::AuditContext;
 use crate::backends::Backends;
 use crate::change_feed;
 use crate::custom_resources;
+use crate::extension::CallingNode;
 use crate::extension::Extension;
 use crate::flow_control::{Account, tenant_of};
 use crate::metrics::RequestLabels;
@@ -285,6 +286,9 @@ impl FilterChain {
             };
         }
         request.extensions_mut().insert(Arc::clone(&call.proposals));
+        if let Some(node) = call.user.node_name() {
+            request.extensions_mut().insert(CallingNode(node.to_owned()));
+        }
         let Ok(response) = account.run(self.routes.clone().oneshot(request).boxed()).await;
         if call.info.verb == "get" {
             let bytes = response::length(&response);

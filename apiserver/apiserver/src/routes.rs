@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use crate::audit::Disclosure;
 use crate::backends::Backends;
 use crate::discovery::{self, Discovery};
-use crate::extension::{Extension, ExtensionHandler};
+use crate::extension::{CallingNode, Extension, ExtensionHandler};
 use crate::health::{self, Probe};
 use crate::request::body::read_body;
 use crate::request::negotiate::{self, Encoding, Format};
@@ -120,7 +120,10 @@ async fn extension(handler: Arc<dyn ExtensionHandler>, request: Request<Body>) -
         let body = read_body(body, None).await?;
         // The handler may write to the store on its own, so all of it counts as one proposal.
         let proposal = proposals.begin()?;
-        let reply = handler.handle(&body).await;
+        let reply = match extensions.remove() {
+            Some(CallingNode(node)) => handler.handle_for_node(&node, &body).await,
+            None => handler.handle(&body).await,
+        };
         proposal.finish(match &reply {
             Ok(_) => Effect::Applied,
             Err(error) if error.code >= 500 => Effect::Indeterminate,

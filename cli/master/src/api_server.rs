@@ -51,6 +51,7 @@ pub(crate) struct Dependencies<'a> {
     pub(crate) identity: &'a Identity,
     pub(crate) health: &'a Health,
     pub(crate) lineage: Arc<Lineage>,
+    pub(crate) fences: Arc<FencingHandler>,
 }
 
 /// Starts the API server on top of the local store member.
@@ -61,7 +62,7 @@ pub(crate) async fn start_api_server(
     dependencies: Dependencies<'_>,
     limits: apiserver::Limits,
 ) -> Result<ApiServer> {
-    let Dependencies { encryption, backups, audit, identity, health, lineage } = dependencies;
+    let Dependencies { encryption, backups, audit, identity, health, lineage, fences } = dependencies;
     let ca = files::read_to_string(&config.pki.join("ca.crt"))?;
     let serving = x509::read_pair(&config.dir.join("apiserver.crt"), &config.dir.join("apiserver.key"))?;
     let token_key = files::read_to_string(&token_keys::path(&config.pki))?;
@@ -122,7 +123,7 @@ pub(crate) async fn start_api_server(
                 path: CERTIFICATES_PATH,
                 handler: Arc::new(CertificatesHandler::new(config, store.handle(), tokens)?),
             },
-            Extension { path: fencing::PATH, handler: Arc::new(FencingHandler::new(store.handle())) },
+            Extension { path: fencing::PATH, handler: fences },
             Extension { path: JOIN_PATH, handler: join },
             Extension { path: node_renewal::PATH, handler: renewal },
             Extension { path: MASTER_TOKENS_PATH, handler: master_tokens },

@@ -12,7 +12,9 @@ use anyhow::{Result, ensure};
 use apimachinery::GroupResource;
 use cluster::clients::admin::Admin;
 use component_base::{BlockingQueue, Impact, Job, Task, Tasks};
-use fencing::{ANNOTATION, Answer, LEASE_NAMESPACE, Phase, Poll, Question, Record, Timing};
+use fencing::{
+    ANNOTATION, Answer, HOLDER_ANNOTATION, Holder, LEASE_NAMESPACE, Phase, Poll, Question, Record, Timing,
+};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode};
@@ -21,6 +23,7 @@ use registry::{Followed, codec, follow, keys};
 use store::{Key, KeyValue, Revision, StoreHandle};
 use tokio::time::{Instant, sleep_until};
 
+use crate::fencing_endpoint::FencingHandler;
 use crate::loopback::Loopback;
 
 const TIMING: Timing = Timing::STANDARD;
@@ -44,8 +47,14 @@ const FOLLOWER: Job =
     Job::new("node-leases", Impact::Degraded, "restart this master if the problem persists");
 
 /// Starts the job.
-pub(crate) fn start(pki: PathBuf, store: StoreHandle, api: Loopback, tasks: &Tasks) {
-    let monitor = Arc::new(Monitor { files: cluster::pki::access_queue(&pki), pki, store, api });
+pub(crate) fn start(
+    pki: PathBuf,
+    store: StoreHandle,
+    api: Loopback,
+    endpoint: Arc<FencingHandler>,
+    tasks: &Tasks,
+) {
+    let monitor = Arc::new(Monitor { files: cluster::pki::access_queue(&pki), pki, store, api, endpoint });
     let health = tasks.health().clone();
     tasks.spawn(JOB, move |task| monitor.clone().run(task, health.register(FOLLOWER)));
 }
@@ -54,6 +63,7 @@ pub(crate) fn start(pki: PathBuf, store: StoreHandle, api: Loopback, tasks: &Tas
 struct Renewal {
     node: String,
     record: Record,
+    holder: Option<Holder>,
     revision: Revision,
     /// When this master saw it committed.
     seen: Duration,
@@ -73,15 +83,10 @@ impl Renewal {
             return None;
         }
         let node = lease["metadata"]["name"].as_str()?.to_owned();
-        Some(Renewal { node, record, revision: kv.mod_revision, seen: fencing::now() })
+        let holder = lease["metadata"]["annotations"][HOLDER_ANNOTATION].as_str();
+        let holder = holder.and_then(|holder| Holder::parse(holder, record.renewal));
+        Some(Renewal { node, record, holder, revision: kv.mod_revision, seen: fencing::now() })
     }
-}
-
-fn observe(armed: &mut BTreeMap<Key, Renewal>, kv: &KeyValue) {
-    match Renewal::of(kv) {
-        Some(renewal) => armed.insert(kv.key.clone(), renewal),
-        None => armed.remove(&kv.key),
-    };
 }
 
 struct Monitor {
@@ -89,6 +94,7 @@ struct Monitor {
     files: BlockingQueue,
     store: StoreHandle,
     api: Loopback,
+    endpoint: Arc<FencingHandler>,
 }
 
 impl Monitor {
@@ -102,8 +108,8 @@ impl Monitor {
         loop {
             tokio::select! {
                 followed = leases.next() => match followed {
-                    Followed::Page { kvs, .. } => kvs.iter().for_each(|kv| observe(&mut armed, kv)),
-                    Followed::Changes { events, .. } => events.iter().for_each(|event| observe(&mut armed, &event.kv)),
+                    Followed::Page { kvs, .. } => kvs.iter().for_each(|kv| self.observe(&mut armed, kv)),
+                    Followed::Changes { events, .. } => events.iter().for_each(|event| self.observe(&mut armed, &event.kv)),
                     Followed::Interrupted => armed.clear(),
                 },
                 () = sleep_until(check_at), if !armed.is_empty() => {
@@ -124,6 +130,15 @@ impl Monitor {
             if armed.is_empty() {
                 task.succeed();
             }
+        }
+    }
+
+    fn observe(&self, armed: &mut BTreeMap<Key, Renewal>, kv: &KeyValue) {
+        if let Some(renewal) = Renewal::of(kv) {
+            self.endpoint.observe(&renewal.node, renewal.holder.clone());
+            armed.insert(kv.key.clone(), renewal);
+        } else if let Some(last) = armed.remove(&kv.key) {
+            self.endpoint.observe(&last.node, None);
         }
     }
 
@@ -171,7 +186,7 @@ impl Monitor {
     }
 
     async fn fence(&self, renewal: &Renewal, poll: &Poll) -> Result<()> {
-        let Renewal { node, record, revision, seen } = renewal;
+        let Renewal { node, record, revision, seen, .. } = renewal;
         ensure!(
             poll.allows_fencing(TIMING, *seen, &record.witnesses),
             "cannot fence node {node}: no majority of the masters that it knows confirms that its deadline has passed"

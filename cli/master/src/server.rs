@@ -34,6 +34,7 @@ use crate::api_server::{Dependencies, follow_cas, start_api_server};
 use crate::audit_log::{self, Limits};
 use crate::backups::Backups;
 use crate::etcd_api;
+use crate::fencing_endpoint::FencingHandler;
 use crate::flags::identity::IdentityArgs;
 use crate::flags::limits::LimitArgs;
 use crate::loopback::Loopback;
@@ -207,7 +208,9 @@ async fn serve(
     };
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
     let backups = Backups::new(config, &args.backup, &store)?;
+    let fences = Arc::new(FencingHandler::new(store.handle(), config.cluster_id.clone()));
     let dependencies = Dependencies {
+        fences: fences.clone(),
         encryption: encryption.clone(),
         backups: &backups,
         audit,
@@ -239,7 +242,7 @@ async fn serve(
     identity.start(&jobs)?;
     lineage.start(&jobs)?;
     clock::start(config, store.client(), &jobs)?;
-    fence_monitor::start(config.pki.clone(), store.handle(), Loopback::new(&server), &jobs);
+    fence_monitor::start(config.pki.clone(), store.handle(), Loopback::new(&server), fences, &jobs);
     if let Some(retention) = args.history.history_retention {
         history_expiry::start(retention, store.client(), &jobs);
     }

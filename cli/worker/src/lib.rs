@@ -7,6 +7,7 @@
 
 mod flags;
 mod host_firewall;
+mod leader_history;
 mod master_discovery;
 mod node_ip;
 mod policy_gate;
@@ -16,4 +17,4 @@ mod shutdown;
 
 pub use flags::WorkerArgs;
 pub use kubelet::run_fence_enforcer;
-pub use server::run;
+pub use server::{HEARTBEAT_THREAD, run};

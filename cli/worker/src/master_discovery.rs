@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use client::k8s_openapi::api::core::v1::Endpoints;
 use client::kube::Api;
 use client::transport::Connection;
-use cluster::bootstrap::worker_join::{JoinResponse, save_leader_floor};
+use cluster::bootstrap::worker_join::JoinResponse;
 use cluster::clients::certificates::{Bundle, CERTIFICATES_PATH};
 use cluster::files;
 use cluster::pki::x509;
@@ -76,21 +76,6 @@ pub(crate) async fn discover_masters(
             ca.send_replace(updated.ca.clone());
         }
         response = updated;
-    }
-}
-
-/// Saves how far the cluster has come at each change of its leader, so that the worker does not go back to a superseded
-/// cluster after a restart either. Never returns.
-pub(crate) async fn remember_leaders(dir: &Path, connection: &Connection, health: &Health) {
-    let remedy = "check that the worker's directory is writable";
-    let task = health.register(Job::new("leader-floor", Impact::Warning, remedy));
-    let mut saved = 0;
-    loop {
-        let floor = connection.wait_for_floor_above(saved).await;
-        match task.report(save_leader_floor(dir, floor)) {
-            Some(()) => saved = floor,
-            None => tokio::time::sleep(INTERVAL).await,
-        }
     }
 }
 

@@ -27,18 +27,21 @@ use nix::unistd::Uid;
 use proxy::firewall::{self, Firewall};
 use proxy::{ProxyConfig, Replaced, policy};
 use rustix::process::{Signal, set_parent_process_death_signal, setpriority_process};
+use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::WorkerArgs;
-use crate::master_discovery::{discover_masters, remember_leaders, servers};
+use crate::master_discovery::{discover_masters, servers};
 use crate::node_ip::{self, detect_node_ip};
 use crate::policy_gate::PolicyGate;
 use crate::reserved::{Role, default_reservation};
-use crate::{host_firewall, shutdown};
+use crate::{host_firewall, leader_history, shutdown};
 
+/// The name of the thread that talks to the masters and renews the node's Lease. It must never wait for a disk.
+pub const HEARTBEAT_THREAD: &str = "heartbeat";
 /// The time to wait for a master at startup before running static pods without one.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
 const DEFAULT_REGISTRIES: &str = "/etc/xebec/registries.yaml";
@@ -120,14 +123,23 @@ pub fn run(args: &WorkerArgs) -> Result<()> {
     }
     let threads = component_base::host::Host::detect().agent_threads();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-    let outcome =
-        if args.teardown { runtime.block_on(tear_down(args)) } else { runtime.block_on(serve(args)) };
+    let heartbeats = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name(HEARTBEAT_THREAD)
+        .enable_all()
+        .build()?;
+    let outcome = if args.teardown {
+        runtime.block_on(tear_down(args))
+    } else {
+        runtime.block_on(serve(args, heartbeats.handle()))
+    };
     // Dropping the runtime would wait for calls that hang on a volume.
     runtime.shutdown_timeout(EXIT_TIMEOUT);
+    heartbeats.shutdown_background();
     outcome
 }
 
-async fn serve(args: &WorkerArgs) -> Result<()> {
+async fn serve(args: &WorkerArgs, heartbeats: &Handle) -> Result<()> {
     let (name, shutdown) = (node_name(args)?, args.shutdown.config()?);
     // Report a mistake before the join token is spent.
     args.registries()?;
@@ -157,9 +169,10 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         user_agent: format!("xebec-worker/{}", env!("CARGO_PKG_VERSION")),
         request_timeout: REQUEST_TIMEOUT,
     };
-    let connection = match connect(config.clone(), CONNECT_WAIT).await {
+    let connection = match heartbeats.spawn(connect(config.clone(), CONNECT_WAIT)).await? {
         Err(error @ ConnectError::Unreachable { .. }) => {
             tracing::warn!(%error, "no master is reachable; running static pods only until one is");
+            let _runtime = heartbeats.enter();
             connect_lazy(config)?
         }
         connected => connected?,
@@ -182,6 +195,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
     kubelet_config.shutdown = shutdown.clone();
     let client_tls = watch::Sender::new(tls(&certificates.client));
     kubelet_config.fencing.tls = Some(client_tls.subscribe());
+    kubelet_config.fencing.runtime = Some(heartbeats.clone());
     let token_key = watch::Sender::new(None);
     kubelet_config.token_key = token_key.subscribe();
     let proxy_config = proxy_config(args, &name, ip, &response)?;
@@ -233,7 +247,7 @@ async fn serve(args: &WorkerArgs) -> Result<()> {
         _ = interrupt.recv() => None,
         exited = components.join_next() => exited,
         replaced = node_ip::replaced(ip, &args.server), if args.node_ip.is_none() => Some(Ok(replaced)),
-        () = remember_leaders(&args.dir, &connection, informers.health()) => None,
+        () = leader_history::follow(&args.dir, &connection, &informers, client_tls.subscribe()) => None,
         never = rotator.stay_admitted() => match never {},
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),

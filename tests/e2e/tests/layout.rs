@@ -77,7 +77,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "proxy",
         ],
     ),
-    ("worker", &["cluster", "store", "auth", "client", "kubelet", "network", "proxy"]),
+    ("worker", &["cluster", "store", "auth", "client", "fencing", "kubelet", "network", "proxy"]),
     ("redact", &[]),
     ("doctor", &["cluster", "redact", "client", "network", "problem-detector", "proxy"]),
     // Depends on `master`, so no master can link the rollback (ADR 27).
@@ -123,8 +123,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("drill", &["kubeconfig", "redact", "client", "network", "checker"]),
     ("e2e", &["client", "network", "checker"]),
-    // Watches a member's directory for a snapshot in progress, and runs the agents of hollow nodes.
-    ("bench", &["kubeconfig", "client", "kubelet", "proxy", "store-raft"]),
+    // Watches a member's directory for a snapshot in progress, runs the agents of hollow nodes, and slows down disks
+    // as drills do.
+    ("bench", &["kubeconfig", "client", "drill", "kubelet", "proxy", "store-raft"]),
 ];
 
 /// Leaf crates with shared mechanisms or types, which any other crate may use.

@@ -34,6 +34,8 @@ pub(crate) struct State {
     verdict: Option<Lease>,
     /// The worker's write in flight: the Lease as it has modified it.
     request: Option<Lease>,
+    /// An earlier write that the worker has stopped waiting for.
+    abandoned: Option<Abandoned>,
     renewals: u8,
     step: Step,
     permit: Option<Permit>,
@@ -46,6 +48,13 @@ struct Lease {
     version: u8,
     renewal: i64,
     record: Option<Record>,
+}
+
+/// Where a renewal is that has timed out.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Abandoned {
+    Request(Lease),
+    Acknowledgment,
 }
 
 /// How far the worker's current renewal has come.
@@ -73,6 +82,8 @@ pub(crate) enum Action {
     CommitRenewal,
     /// The worker receives a response, or has its read served.
     Continue,
+    /// The abandoned request, or its acknowledgment, arrives.
+    DeliverAbandoned,
     Decide,
     CommitVerdict,
     Delete,
@@ -82,6 +93,8 @@ pub(crate) enum Action {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Fault {
+    /// The current renewal times out, and stays in flight beside later ones.
+    Abandon,
     Relabel,
     Reboot,
     Downgrade,
@@ -178,6 +191,23 @@ impl Fence {
         Some(())
     }
 
+    fn deliver_abandoned(&self, state: &mut State) -> Option<()> {
+        match (state.abandoned.take()?, state.step) {
+            (Abandoned::Request(lease), _) if lease.version == state.lease.version => {
+                state.write(lease);
+                state.seen = state.now;
+                state.abandoned = Some(Abandoned::Acknowledgment);
+            }
+            (Abandoned::Acknowledgment, Step::Sent(renewal))
+                if !self.0.has(Rule::AcknowledgmentCountsForItsRenewal) =>
+            {
+                state.step = Step::Committed(renewal);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
     fn may_fence(&self, state: &State) -> bool {
         let Some(record @ Record { phase: Phase::Armed, .. }) = &state.lease.record else { return false };
         let timing = if self.0.has(Rule::Margin) { TIMING } else { Timing { wait: TIMING.permit, ..TIMING } };
@@ -193,6 +223,10 @@ impl Fence {
     fn inject(&self, state: &mut State, fault: Fault) -> Option<()> {
         state.faults += 1;
         match fault {
+            Fault::Abandon => {
+                state.abandoned = Some(Abandoned::Request(state.request.take()?));
+                state.step = Step::Idle;
+            }
             Fault::Relabel => state.is_labeled = !state.is_labeled,
             Fault::Reboot => {
                 state.is_running = false;
@@ -227,6 +261,7 @@ impl Model for Fence {
 
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
         actions.extend([Action::Tick, Action::Start, Action::Renew, Action::CommitRenewal, Action::Continue]);
+        actions.extend([Action::DeliverAbandoned, Action::Fault(Fault::Abandon)]);
         actions.extend([Action::Decide, Action::CommitVerdict, Action::Delete, Action::Release]);
         actions.extend(
             [Fault::Relabel, Fault::Reboot, Fault::Downgrade, Fault::ChangeLeader].map(Action::Fault),
@@ -250,6 +285,7 @@ impl Model for Fence {
             }
             Action::CommitRenewal => self.commit_renewal(&mut state)?,
             Action::Continue => self.continue_renewal(&mut state)?,
+            Action::DeliverAbandoned => self.deliver_abandoned(&mut state)?,
             Action::Decide if self.may_fence(&state) => state.verdict = Some(state.lease.clone()),
             Action::CommitVerdict => {
                 let lease = state.verdict.take()?;

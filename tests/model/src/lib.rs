@@ -3,9 +3,10 @@
 //!
 //! Raft itself is openraft's, and is modeled by its rules from the paper. `history` explores bootstrap, lost data
 //! directories and replacement, and `lease` explores time, restarts and transfers. `fence` and `promises` explore
-//! fenced pods with and without a quorum. Each can be checked with one
+//! fenced pods with and without a quorum, and `clones` copies of their worker. Each can be checked with one
 //! [`Rule`] left out, which must make it fail.
 
+mod clones;
 mod fence;
 mod history;
 mod lease;
@@ -86,6 +87,28 @@ pub enum Rule {
     AnswersCoverOneInterval,
     /// A master that starts assumes that it has just promised.
     StartCountsAsPromise,
+    /// The late acknowledgment of an abandoned renewal does not count for the next one.
+    AcknowledgmentCountsForItsRenewal,
+    /// A late promise from an abandoned round does not count for the next one.
+    PromiseCountsForItsRound,
+    /// A worker renews only a Lease that its own copy has written.
+    HolderIsChecked,
+    /// Each request has a new stamp, where an ID per boot would be copied with the memory.
+    StampsAreFresh,
+    /// A host that boots does not know the stamps from before.
+    BootForgetsStamps,
+    /// A copy takes another's Lease only after the whole wait.
+    TakeoverWaits,
+    /// It also asks the witnesses for their promises to other copies.
+    TakeoverPolls,
+    /// So does a copy whose own Lease has lapsed.
+    ResumptionPolls,
+    /// An acknowledgment that arrives after the lapse does not replace that poll.
+    LateAcknowledgmentResumesNothing,
+    /// A master promises to only one copy.
+    PromisesGoToOneCopy,
+    /// Of two halves of the witnesses, only one decides a round.
+    TiesAreBroken,
 }
 
 impl Rule {
@@ -104,7 +127,8 @@ impl Rule {
         Rule::SuccessorWaits,
     ];
     /// The rules that [`check_fence`] depends on.
-    pub const FENCE: [Rule; 14] = [
+    pub const FENCE: [Rule; 15] = [
+        Rule::AcknowledgmentCountsForItsRenewal,
         Rule::EnforcedBeforeListed,
         Rule::EnforcedUntilUnlisted,
         Rule::PermitCountsFromSending,
@@ -120,8 +144,21 @@ impl Rule {
         Rule::RecordNamesRenewal,
         Rule::ReleaseFollowsDeletion,
     ];
+    /// The rules that [`check_clones`] depends on, with two voters.
+    pub const CLONES: [Rule; 9] = [
+        Rule::HolderIsChecked,
+        Rule::StampsAreFresh,
+        Rule::BootForgetsStamps,
+        Rule::TakeoverWaits,
+        Rule::TakeoverPolls,
+        Rule::ResumptionPolls,
+        Rule::LateAcknowledgmentResumesNothing,
+        Rule::PromisesGoToOneCopy,
+        Rule::TiesAreBroken,
+    ];
     /// The rules that [`check_promises`] depends on.
-    pub const PROMISES: [Rule; 7] = [
+    pub const PROMISES: [Rule; 8] = [
+        Rule::PromiseCountsForItsRound,
         Rule::PromisesBlockEveryMajority,
         Rule::PromiseCountsFromAsking,
         Rule::PromisesReviveNothing,
@@ -189,6 +226,11 @@ pub fn check_fence(bounds: Bounds) -> Outcome {
 /// Checks that no node is fenced while promises keep its pods running.
 pub fn check_promises(bounds: Bounds) -> Outcome {
     search(promises::QuorumLoss(bounds), bounds)
+}
+
+/// Checks that two copies of a worker have permits at once only during the documented overlap.
+pub fn check_clones(bounds: Bounds) -> Outcome {
+    search(clones::Clones(bounds), bounds)
 }
 
 fn search<M>(model: M, bounds: Bounds) -> Outcome

@@ -34,6 +34,7 @@ pub(crate) struct State {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Round {
     sent: Duration,
+    /// The masters whose promises are in flight. They arrive when the round ends, which may be any time later.
     promised: BTreeSet<u64>,
 }
 
@@ -54,7 +55,7 @@ impl QuorumLoss {
     fn end_round(&self, state: &mut State) -> Option<()> {
         let Round { sent, promised } = state.round.take()?;
         let suffices = match self.0.has(Rule::PromisesBlockEveryMajority) {
-            true => state.witnesses.are_blocked_by(&promised),
+            true => state.witnesses.are_decided_by(&promised),
             false => !promised.is_empty(),
         };
         if suffices {
@@ -116,7 +117,13 @@ impl Model for QuorumLoss {
         let now = state.now;
         match action {
             Action::Tick => state.now += TICK,
-            Action::StartRound => state.round = Some(Round { sent: now, promised: BTreeSet::new() }),
+            Action::StartRound => {
+                let promised = match state.round.take() {
+                    Some(abandoned) if !self.0.has(Rule::PromiseCountsForItsRound) => abandoned.promised,
+                    _ => BTreeSet::new(),
+                };
+                state.round = Some(Round { sent: now, promised });
+            }
             Action::Promise(master) => {
                 state.round.as_mut()?.promised.insert(master.into());
                 state.masters[usize::from(master)].promise(now);

@@ -1,6 +1,6 @@
 //! Checks the models exhaustively for three voters, and that each rule is needed.
 
-use model::{Bounds, Outcome, Rule, check_fence, check_history, check_lease, check_promises};
+use model::{Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_promises};
 
 /// Some rules matter only after two faults. `make acceptance` does the whole search with that many, which takes minutes.
 fn check(search: fn(Bounds) -> Outcome, bounds: Bounds, rules: &[Rule]) {
@@ -38,4 +38,11 @@ fn promises_hold_off_fencing_only_with_every_rule() {
         Bounds { voters: 3, terms: 2, faults: 1, without: None, time: None },
         &Rule::PROMISES,
     );
+}
+
+/// Two voters are the fewest that can tie. `make acceptance` checks three and five.
+#[test]
+fn one_copy_of_a_worker_has_permits_only_with_every_rule() {
+    let bounds = Bounds { voters: 2, terms: 1, faults: 1, without: None, time: None };
+    check(check_clones, bounds, &Rule::CLONES);
 }

@@ -375,7 +375,8 @@ impl Store {
         }
         drop(contents);
         for [old, new] in &changes {
-            let [before, after] = [old, new].map(|state| Some(&state.as_ref()?.metadata().resource_version));
+            // A master that was rolled back uses resourceVersions again, so they alone do not identify a state.
+            let [before, after] = [old, new].map(|state| Some(state.as_ref()?.metadata()));
             if before != after {
                 self.notify(old.as_ref(), new.as_ref());
             }

@@ -79,6 +79,11 @@ impl Subscriptions {
         }
     }
 
+    /// Returns the number of voters that the current master has named.
+    pub(super) fn voter_count(&self) -> usize {
+        self.voters.len()
+    }
+
     /// Returns the holders that the masters have announced.
     pub(super) fn leaders(&self) -> Vec<Leader> {
         self.by_master.keys().filter_map(|master| self.leader(master)).collect()

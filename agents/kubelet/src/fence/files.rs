@@ -7,11 +7,12 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fencing::Permit;
+use fencing::{Permit, Tenure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 const ORDERS: &str = "orders.json";
+const TENURE: &str = "tenure.json";
 const HEARTBEAT: &str = "heartbeat.json";
 
 /// What the enforcer is to do. It exits if there are no pods.
@@ -44,6 +45,24 @@ impl Orders {
     /// Makes the enforcer kill its pods and exit.
     pub(super) fn revoke(dir: &Path) -> io::Result<()> {
         remove(&dir.join(ORDERS))
+    }
+}
+
+/// What lets the worker's next process renew at once, unless the host has booted in between.
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedTenure {
+    pub(super) boot_id: String,
+    pub(super) tenure: Tenure,
+}
+
+impl SavedTenure {
+    pub(super) fn read(dir: &Path) -> io::Result<Option<SavedTenure>> {
+        read(&dir.join(TENURE))
+    }
+
+    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir).map_err(failed_to("create", dir))?;
+        replace(&dir.join(TENURE), self)
     }
 }
 

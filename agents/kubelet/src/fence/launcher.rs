@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::files::{Heartbeat, Orders};
 use crate::config::FencingConfig;
 
-/// The time for which a renewal waits for the enforcer before it goes ahead and lists no pods.
+/// The time after which an enforcer that does not respond has failed, so that renewals list no pods.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The age of its heartbeat at which an enforcer is replaced. It has missed 25 passes by then.
 const STALLED_AFTER: Duration = Duration::from_secs(5);

@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::ClientTls;
-use client::kube::Client;
+use client::kube::{self, Client};
 use client::transport::request_once;
 use component_base::Task;
 use fencing::{Answer, PATH, Question};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use http::Request;
+use http::{Request, StatusCode};
 use tokio::time::{sleep, timeout};
 use tower::BoxError;
 
+use super::standing::{REMEDY, Standing};
 use super::{Fence, renewal};
 
 /// The rest of a permit from which promises are collected. An ordinary election is over before that.
@@ -22,7 +22,7 @@ const ASK_BELOW: Duration = Duration::from_secs(10);
 /// The pause between rounds, so that several fit into [`ASK_BELOW`].
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for a round, which includes TLS handshakes.
-const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the voters are read. Outdated ones are safe, and work while most of them remain.
 const VOTERS_INTERVAL: Duration = Duration::from_secs(30);
 /// Far more than the URLs of any cluster's masters.
@@ -35,7 +35,7 @@ pub(crate) async fn follow_voters(fence: Arc<Fence>, client: Client, task: Task)
             task.succeed();
             fence.wait_until(|| fence.is_active()).await;
         }
-        match task.report(read_status(&client).await) {
+        match task.report(ask_leader(&client, &Question::Status).await) {
             Some(answer) => {
                 fence.state.lock().voters = answer.voters;
                 sleep(VOTERS_INTERVAL).await;
@@ -52,7 +52,8 @@ pub(crate) async fn collect(fence: Arc<Fence>) {
         let now = fencing::now();
         let ending = fence
             .uids_where(|entry| !entry.permit.has_expired(now) && entry.permit.remaining(now) < ASK_BELOW);
-        if !ending.is_empty() {
+        let has_lapsed = fence.state.lock().tenure.has_lapsed(now);
+        if !ending.is_empty() && !has_lapsed {
             // Silence extends nothing.
             let _ = timeout(ROUND_TIMEOUT, round(&fence)).await;
         }
@@ -60,39 +61,78 @@ pub(crate) async fn collect(fence: Arc<Fence>) {
     }
 }
 
+/// Asks all voters once. The requests end with the round, so a late answer cannot count for a later one.
 async fn round(fence: &Fence) {
-    let Some(tls) = fence.node.config.fencing.tls.as_ref().map(|tls| tls.borrow().clone()) else { return };
-    let voters = fence.state.lock().voters.clone();
     let sent = fencing::now();
-    let mut answers: FuturesUnordered<_> = voters.into_values().map(|url| ask(&tls, url)).collect();
+    let stamp = fence.draw_stamp();
+    let (voters, question) = {
+        let mut state = fence.state.lock();
+        state.tenure.start_round(stamp);
+        fence.save(&state);
+        (state.voters.clone(), Question::PromiseTo(state.tenure.claim().clone()))
+    };
+    let mut answers: FuturesUnordered<_> =
+        voters.into_values().map(|url| ask(fence, url, &question)).collect();
     let mut promised = BTreeSet::new();
+    let mut refused = BTreeSet::new();
     while let Some(answer) = answers.next().await {
         match answer {
             Ok(answer) if answer.is_promise => promised.insert(answer.member),
+            Ok(answer) if answer.has_rival => refused.insert(answer.member),
             Ok(_) | Err(_) => continue,
         };
         let mut state = fence.state.lock();
-        if state.witnesses.are_blocked_by(&promised) {
-            if let Err(error) = fence.extend(&mut state, sent) {
-                fence.arming.fail(&error);
-            }
-            drop(state);
+        if state.witnesses.are_decided_by(&promised) {
+            fence.extend(&mut state, sent);
             tracing::info!(
                 masters = promised.len(),
                 "no quorum; fenced pods keep running on the masters' promises"
             );
             return;
         }
+        // A master also refuses a delayed question that does not know of this host's own later renewal.
+        let is_current = question == Question::PromiseTo(state.tenure.claim().clone());
+        if is_current && state.witnesses.are_decided_by(&refused) {
+            let reason =
+                "another host runs as this node and holds its fence, so this clone runs no fenced pod";
+            fence.standing.send_replace(Standing::Waiting(format!("{reason}; {REMEDY}")));
+            fence.give_up(&mut state);
+            tracing::error!(remedy = REMEDY, "{reason}");
+            return;
+        }
     }
 }
 
-async fn read_status(client: &Client) -> Result<Answer, BoxError> {
-    let request = Request::post(PATH).body(serde_json::to_vec(&Question::Status)?)?;
-    Ok(client.request(request).await?)
+/// Asks the master that `client` follows.
+pub(super) async fn ask_leader(client: &Client, question: &Question) -> Result<Answer, BoxError> {
+    let request = Request::post(PATH).body(serde_json::to_vec(question)?)?;
+    match client.request(request).await {
+        Err(kube::Error::Api(status)) if status.code == StatusCode::BAD_REQUEST => {
+            let request = Request::post(PATH).body(serde_json::to_vec(&without_claim(question))?)?;
+            Ok(client.request(request).await?)
+        }
+        answer => Ok(answer?),
+    }
 }
 
-async fn ask(tls: &ClientTls, url: String) -> Result<Answer, BoxError> {
-    let request = Request::post(url + PATH).body(serde_json::to_vec(&Question::Promise)?.into())?;
-    let (_, body) = request_once(tls, None, request, ANSWER_BYTES_MAX).await?;
+/// Asks the master at `url`, on a new connection.
+pub(super) async fn ask(fence: &Fence, url: String, question: &Question) -> Result<Answer, BoxError> {
+    let tls =
+        fence.node.config.fencing.tls.as_ref().ok_or("the kubelet has no credentials")?.borrow().clone();
+    let request = |question: &Question| -> Result<_, BoxError> {
+        Ok(Request::post(format!("{url}{PATH}")).body(serde_json::to_vec(question)?.into())?)
+    };
+    let (status, mut body) = request_once(&tls, None, request(question)?, ANSWER_BYTES_MAX).await?;
+    if status == StatusCode::BAD_REQUEST {
+        (_, body) = request_once(&tls, None, request(&without_claim(question))?, ANSWER_BYTES_MAX).await?;
+    }
     Ok(serde_json::from_slice(&body)?)
+}
+
+/// Returns the form of `question` for a master that has not been upgraded, and so rejects claims.
+fn without_claim(question: &Question) -> Question {
+    match question {
+        Question::Status | Question::NodeStatus => Question::Status,
+        Question::Promise | Question::PromiseTo(_) => Question::Promise,
+    }
 }

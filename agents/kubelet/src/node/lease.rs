@@ -9,7 +9,7 @@ use client::k8s_openapi::api::core::v1::Node;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use client::kube::api::PostParams;
 use client::kube::{self, Api};
-use component_base::{Backoff, Task};
+use component_base::{Backoff, Health, Task};
 use fencing::LEASE_NAMESPACE;
 use jiff::Timestamp;
 use tokio::time::timeout;
@@ -17,7 +17,8 @@ use tokio::time::timeout;
 use crate::config::KubeletConfig;
 use crate::context::NodeContext;
 use crate::fence::Fence;
-use crate::fence::renewal::{self, Renewal};
+use crate::fence::contest::{self, Contest};
+use crate::fence::renewal::{self, Found};
 
 /// Delay before retrying a failed renewal. Several attempts fit into one lease duration.
 pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
@@ -26,28 +27,48 @@ pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Durat
 const NODES_PER_SLOT: usize = 16;
 
 /// Renews the Lease periodically. `client` must not share a request queue with pod traffic.
-pub(crate) async fn run(node: Arc<NodeContext>, fence: Arc<Fence>, client: kube::Client, task: Task) {
+pub(crate) async fn run(
+    node: Arc<NodeContext>,
+    fence: Arc<Fence>,
+    client: kube::Client,
+    health: Health,
+    task: Task,
+) {
+    let mut contest = Contest::new(fence.clone(), client.clone(), &health);
     let mut cached: Option<Lease> = None;
     let mut backoff = RETRY;
     loop {
-        let armed = fence.arm().await;
         let is_fencing = fence.is_active();
         let limit = if is_fencing { renewal::TIMEOUT } else { node.config.lease_duration };
-        let annotate = |lease: &mut Lease, now: Timestamp| fence.annotate(lease, now.as_microsecond(), armed);
-        let renewed = timeout(limit, Box::pin(renew(&client, &node.config, cached.take(), annotate))).await;
+        let attempt = async {
+            let mut lease = read(&client, &node.config, cached.take()).await?;
+            let found = Found::of(&lease);
+            if !contest.may_renew(&mut lease, &found).await? {
+                return Ok(None);
+            }
+            let now = Timestamp::now();
+            let renewal = fence.annotate(&mut lease, &found, now.as_microsecond());
+            let written = write(&client, &node.config, lease, now).await?;
+            fence.acknowledge(renewal);
+            Ok(Some(written))
+        };
+        let renewed = timeout(limit, Box::pin(attempt)).await;
         let renewed = renewed.unwrap_or_else(|elapsed| Err(kube::Error::Service(elapsed.into())));
-        let Some((lease, renewal)) = task.report(renewed) else {
+        let Some(written) = task.report(renewed) else {
+            contest.record_failure();
             backoff.wait().await;
             continue;
         };
-        if let Some(renewal) = renewal {
-            fence.acknowledge(renewal, &client).await;
-        }
+        backoff.reset();
+        let Some(lease) = written else {
+            tokio::time::sleep(contest::RETRY_INTERVAL).await;
+            continue;
+        };
+        contest.record_success();
         if let Some(detector) = &node.problem_detector {
             detector.record_renewal(&lease);
         }
         cached = Some(lease);
-        backoff.reset();
         let interval = if is_fencing {
             renewal::INTERVAL
         } else {
@@ -74,37 +95,52 @@ pub(crate) fn until_slot(name: &str, nodes: usize, interval: Duration, now: Time
     interval - Duration::from_nanos(elapsed as u64)
 }
 
-/// Writes the Lease. Fencing relies on the write being conditional on the version that was read.
+/// Writes the Lease of a node that has no fence.
 pub(crate) async fn renew(
     client: &kube::Client,
     config: &KubeletConfig,
     cached: Option<Lease>,
-    annotate: impl FnOnce(&mut Lease, Timestamp) -> Option<Renewal>,
-) -> Result<(Lease, Option<Renewal>), kube::Error> {
+) -> Result<Lease, kube::Error> {
+    let lease = read(client, config, cached).await?;
+    write(client, config, lease, Timestamp::now()).await
+}
+
+/// Returns the Lease to renew, which has no resourceVersion if it does not exist yet.
+async fn read(
+    client: &kube::Client,
+    config: &KubeletConfig,
+    cached: Option<Lease>,
+) -> Result<Lease, kube::Error> {
     let api: Api<Lease> = Api::namespaced(client.clone(), LEASE_NAMESPACE);
     let name = &config.node_name;
-    let known = match cached {
-        Some(lease) => Some(lease),
-        None => api.get_opt(name).await?,
+    let mut lease = match cached {
+        Some(lease) => lease,
+        None => api.get_opt(name).await?.unwrap_or_default(),
     };
-    let exists = known.is_some();
-    let mut lease = known.unwrap_or_default();
     lease.metadata.name = Some(name.clone());
     lease.metadata.namespace = Some(LEASE_NAMESPACE.to_owned());
     if lease.metadata.owner_references.is_none() {
         lease.metadata.owner_references = owner(client, name).await;
     }
-    let now = Timestamp::now();
+    Ok(lease)
+}
+
+/// Writes the Lease. Fencing relies on the write being conditional on the version that was read.
+async fn write(
+    client: &kube::Client,
+    config: &KubeletConfig,
+    mut lease: Lease,
+    now: Timestamp,
+) -> Result<Lease, kube::Error> {
+    let api: Api<Lease> = Api::namespaced(client.clone(), LEASE_NAMESPACE);
     let spec = lease.spec.get_or_insert_default();
-    spec.holder_identity = Some(name.clone());
+    spec.holder_identity = Some(config.node_name.clone());
     spec.lease_duration_seconds = seconds(config.lease_duration);
     spec.renew_time = Some(MicroTime(now));
-    let renewal = annotate(&mut lease, now);
-    let written = match exists {
-        true => api.replace(name, &PostParams::default(), &lease).await?,
-        false => api.create(&PostParams::default(), &lease).await?,
-    };
-    Ok((written, renewal))
+    match lease.metadata.resource_version {
+        Some(_) => api.replace(&config.node_name, &PostParams::default(), &lease).await,
+        None => api.create(&PostParams::default(), &lease).await,
+    }
 }
 
 /// Returns an owner reference that has the Lease garbage collected with the Node, or `None` before

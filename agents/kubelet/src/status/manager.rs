@@ -1,13 +1,19 @@
 //! Status manager: patches a pod's status when it changes or when another client has overwritten it. The
 //! upstream counterpart is `pkg/kubelet/status`.
 
+use std::time::Duration;
+
 use client::k8s_openapi::api::core::v1::{Pod, PodStatus};
 use client::kube::api::{Patch, PatchParams};
 use client::kube::{self, Api, Client};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::pod::identity::PodIdentity;
 use crate::resize;
+
+/// The time for which the informer may lack a status that was written. After a rollback of the master, it never gets it.
+const INFORMER_LAG_MAX: Duration = Duration::from_secs(30);
 
 /// Tracks and writes the status of one pod.
 #[derive(Default)]
@@ -30,6 +36,7 @@ pub(crate) enum SyncResult {
 struct Sent {
     status: PodStatus,
     version: u64,
+    at: Instant,
 }
 
 impl StatusManager {
@@ -44,16 +51,16 @@ impl StatusManager {
     /// Writes `status` unless the API server already has it.
     pub(crate) async fn report(&mut self, client: &Client, pod: &Pod, status: PodStatus) -> SyncResult {
         let published = pod.status.clone().unwrap_or_default();
-        let sent_version = self.sent.as_ref().map_or(0, |sent| sent.version);
         let is_current = match &self.sent {
             None => is_up_to_date(&published, &status),
             Some(sent) if sent.status != status => false,
             // The informer may not have seen the last write yet. If it has, and another client has
             // overwritten the status since, write it again.
-            Some(sent) => version(pod) < sent.version || is_up_to_date(&published, &status),
+            Some(sent) if version(pod) < sent.version && sent.at.elapsed() < INFORMER_LAG_MAX => true,
+            Some(_) => is_up_to_date(&published, &status),
         };
         if is_current {
-            self.sent = Some(Sent { status, version: sent_version });
+            self.sent.get_or_insert(Sent { status, version: 0, at: Instant::now() });
             return SyncResult::Synced;
         }
         let identity = PodIdentity::of(pod);
@@ -62,7 +69,7 @@ impl StatusManager {
             json!({ "metadata": { "uid": identity.uid }, "status": build_patch(&published, &status) });
         match api.patch_status(&identity.name, &PatchParams::default(), &Patch::Strategic(&patch)).await {
             Ok(written) => {
-                self.sent = Some(Sent { status, version: version(&written) });
+                self.sent = Some(Sent { status, version: version(&written), at: Instant::now() });
                 SyncResult::Synced
             }
             // The pod was deleted, or replaced by one with the same name.

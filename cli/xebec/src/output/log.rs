@@ -2,11 +2,30 @@
 
 use std::fmt;
 use std::io::{self, Write};
+use std::sync::LazyLock;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
 
 use tracing::{Level, Metadata};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FormatFields, MakeWriter};
+
+/// The number of messages in [`DEFERRED`] beyond which further ones are dropped.
+const DEFERRED_MAX: usize = 256;
+
+/// The queue to a thread that writes the messages of a worker's heartbeat thread. The log may be on a stalled disk, and
+/// waiting for it would cost the node its fenced pods.
+static DEFERRED: LazyLock<SyncSender<Vec<u8>>> = LazyLock::new(|| {
+    let (sender, messages) = sync_channel::<Vec<u8>>(DEFERRED_MAX);
+    // A failure to log, or to start the thread that logs, cannot be reported anywhere.
+    let _ = thread::Builder::new().name("log".to_owned()).spawn(move || {
+        for message in messages {
+            let _ = io::stderr().write_all(&message);
+        }
+    });
+    sender
+});
 
 /// The default format with control characters escaped, because log lines quote objects and responses.
 pub(crate) struct EscapedFields;
@@ -65,7 +84,12 @@ impl Write for Prefixed {
     fn write(&mut self, message: &[u8]) -> io::Result<usize> {
         let lines = message.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [self.0.as_bytes(), line]);
         // One write keeps the lines of the master and its child processes apart.
-        io::stderr().write_all(&lines.collect::<Vec<_>>().concat())?;
+        let text = lines.collect::<Vec<_>>().concat();
+        if thread::current().name() == Some(worker::HEARTBEAT_THREAD) {
+            DEFERRED.try_send(text).map_err(io::Error::other)?;
+        } else {
+            io::stderr().write_all(&text)?;
+        }
         Ok(message.len())
     }
 

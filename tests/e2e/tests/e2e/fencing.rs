@@ -1,6 +1,8 @@
 //! Fenced pods. Each start of a StatefulSet's container appends a token of its own to one file on the host, again and
 //! again, so that file shows every stop and every overlap.
 
+mod copies;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -27,6 +29,11 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "fencing::quorum_loss", run: quorum_loss },
     Scenario { name: "fencing::volume_moves", run: volume_moves },
     Scenario { name: "fencing::unusable_device", run: unusable_device },
+    Scenario { name: "fencing::cloned_disk", run: copies::cloned_disk },
+    Scenario { name: "fencing::cloned_memory", run: copies::cloned_memory },
+    Scenario { name: "fencing::cloned_without_quorum", run: copies::cloned_without_quorum },
+    Scenario { name: "fencing::stalled_disk", run: copies::stalled_disk },
+    Scenario { name: "fencing::only_master_rolled_back", run: copies::only_master_rolled_back },
 ];
 /// This loads a kernel module, so it runs only in the guest of `make cgroup-v2`.
 pub(crate) const GUEST_SCENARIOS: &[Scenario] = &[Scenario { name: "fencing::watchdog", run: watchdog }];
