@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use client::ClientTls;
 use futures::future::{join_all, select_ok};
 use http::Method;
@@ -20,6 +21,7 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256,
 };
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 
 use crate::api::{Api, CONFIG_MAPS, LABEL, converged, holder};
 use crate::file::FaultKind;
@@ -27,8 +29,9 @@ use crate::images;
 use crate::live::{self, Action, Master};
 use crate::local_cluster::LocalCluster;
 use crate::nemesis::process::{self, Clocks};
-use crate::nemesis::{Link, Nemesis, Target, separate};
+use crate::nemesis::{Link, Nemesis, RESTART_WAIT, Target, separate};
 use crate::options::Options;
+use crate::peer_links::PeerLinks;
 use crate::workload::Client;
 
 /// An identity whose writes must carry a fence.
@@ -40,6 +43,8 @@ const HOLDER_WAIT: Duration = Duration::from_secs(30);
 pub(crate) struct Temporary {
     binary: PathBuf,
     clocks: Option<Clocks>,
+    /// The proxy between the masters and its tasks, if a fault of the drill needs it.
+    proxy: Option<(PeerLinks, JoinSet<()>)>,
     pub(crate) parent: tempfile::TempDir,
 }
 
@@ -121,7 +126,7 @@ impl Cluster {
         let shifts_clocks =
             spec.faults().any(|fault| spec.kinds(fault).contains(&FaultKind::Store(Nemesis::Clock)));
         let clocks = shifts_clocks.then(|| Clocks::build(parent.path())).transpose()?;
-        let temporary = Temporary { binary: options.binary.clone(), clocks, parent };
+        let mut temporary = Temporary { binary: options.binary.clone(), clocks, proxy: None, parent };
         images::provide(&options.drill, &temporary.dir())?;
         let masters = format!("--masters={}", spec.topology.masters);
         let workers = format!("--workers={}", spec.topology.workers);
@@ -131,6 +136,16 @@ impl Cluster {
         args.extend(grace.as_deref());
         temporary.xebec(&args).await?;
         let cluster = Cluster::open(LocalCluster::open(&temporary.dir())?).await?;
+        let mut kinds = spec.faults().flat_map(|fault| spec.kinds(fault));
+        if kinds.any(|kind| matches!(kind, FaultKind::Store(nemesis) if nemesis.stalls_links())) {
+            let links = PeerLinks::default();
+            let tasks = cluster.local()?.redirect_peers(&links).await?;
+            temporary.proxy = Some((links, tasks));
+            ensure!(
+                cluster.recover(RESTART_WAIT).await?,
+                "the masters do not serve through the drill's proxy"
+            );
+        }
         Ok(Cluster { temporary: Some(temporary), ..cluster })
     }
 
@@ -218,6 +233,8 @@ impl Cluster {
 
 impl Target for Cluster {
     const STALLS_BOTH_WAYS: bool = true;
+    /// The size limit of a ConfigMap, less room for the key.
+    const VALUE_BYTES_MAX: usize = (1 << 20) - 16;
 
     fn names(&self) -> Vec<String> {
         self.names.clone()
@@ -265,6 +282,28 @@ impl Target for Cluster {
         }
         let victim = masters.clone().find(|master| links == separate(masters.len(), &[*master]));
         self.ask(victim.context("on a live cluster, only one master can be cut off")?, &Action::Isolate).await
+    }
+
+    fn links(&self) -> Result<&PeerLinks> {
+        let proxy = self.temporary.as_ref().and_then(|temporary| temporary.proxy.as_ref());
+        let (links, _) = proxy.context("this cluster has no proxy between its masters")?;
+        Ok(links)
+    }
+
+    async fn write_large(&self, member: usize, value: Vec<u8>) -> bool {
+        // The drill's clients list and watch the namespace `default`, where this object would slow them down.
+        const COLLECTION: &str = "/api/v1/namespaces/kube-system/configmaps";
+        const NAME: &str = "xebec-drill-large";
+        let data = json!({"value": BASE64_STANDARD.encode(value)});
+        let body =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": NAME}, "binaryData": data});
+        let api = &self.apis[member];
+        let mut response =
+            api.request(Method::PUT, &format!("{COLLECTION}/{NAME}"), Some(&body), RESTART_WAIT).await;
+        if matches!(response, Some((404, _))) {
+            response = api.request(Method::POST, COLLECTION, Some(&body), RESTART_WAIT).await;
+        }
+        matches!(response, Some((200 | 201, _)))
     }
 
     async fn transfer(&self, from: usize, to: usize) -> Result<()> {

@@ -32,6 +32,7 @@ pub const BUILT_IN: &[(&str, &str)] = built_in![
     "partition",
     "one-way",
     "ring",
+    "links",
     "clock",
     "disk",
     "member",

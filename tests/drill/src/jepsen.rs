@@ -1,12 +1,11 @@
 //! `xebec jepsen`: the workloads and nemeses of jepsen-io/etcd, for any server of the etcd API.
 //!
-//! Besides the workload's clients, each member has a watch on all of the run's keys and a client that writes at a
+//! Besides the workload's clients, each member has a watch on all of the run's keys, and clients that write and read at a
 //! steady rate. Every workload is therefore also checked for linearizability, the watch rules and the fault rules.
 
 mod client;
 mod members;
 pub mod outages;
-mod proxy;
 mod watchers;
 mod workloads;
 
@@ -15,19 +14,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use checker::{Outcome, WatchItem};
+use checker::{Outcome, Span, WatchItem};
 use etcd_client::{Client as Etcd, DeleteOptions};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use self::client::{Client, Shared, attempt, connect, put, revision};
+use self::client::{Client, REQUEST_TIMEOUT, Shared, attempt, connect, put, revision};
 use self::members::{Members, Setup};
 pub use self::workloads::Workload;
 use crate::nemesis::{self, Combination, Nemesis, RESTART_WAIT, Target};
+use crate::readers;
 use crate::recorder::{Printer, Recorder, interrupted, wait_until};
 use crate::report::Run;
 
@@ -168,6 +168,9 @@ async fn run_workload(
         observers.spawn(async move { watchers::leaderships(&observed, member, observer).await });
         let compacts = has_spot_checks && member == 0 && members.is_some();
         probes.spawn(Box::pin(work(new_client(), Role::Probe, stop_probes.clone())));
+        for turns in readers::turns(REQUEST_TIMEOUT) {
+            clients.spawn(Box::pin(keep_reading(new_client(), turns, stop.clone())));
+        }
         let roles = [Role::Workload(workload); CLIENTS_PER_MEMBER].into_iter();
         for role in roles
             .chain(has_spot_checks.then_some(Role::SpotChecks))
@@ -236,6 +239,7 @@ enum Role {
 
 async fn work(mut client: Client, role: Role, stop: CancellationToken) {
     while !stop.is_cancelled() {
+        client.shared.recorder.await_end_of_lull().await;
         let millis = match role {
             Role::Workload(workload) => {
                 Box::pin(workload.step(&mut client, &stop)).await;
@@ -259,6 +263,14 @@ async fn work(mut client: Client, role: Role, stop: CancellationToken) {
     }
 }
 
+/// Reads the keys of all [`Role::Probe`] clients, which change as soon as any member accepts writes.
+async fn keep_reading(mut client: Client, mut turns: Interval, stop: CancellationToken) {
+    let probes = Span { start: "probe-".to_owned(), end: Some("probe.".to_owned()) };
+    while stop.run_until_cancelled(turns.tick()).await.is_some() {
+        client.read(probes.clone(), None, true).await;
+    }
+}
+
 /// Injects the faults one after the other in random order, until each has had a turn and the time is up.
 async fn inject_faults(
     members: &Members,
@@ -273,15 +285,30 @@ async fn inject_faults(
         if turn >= nemeses.len() && Instant::now() >= end {
             break;
         }
-        members.check_exits()?;
-        let mut faults = Vec::new();
-        for nemesis in combination.nemeses() {
-            faults.push((*nemesis, nemesis::victim(members, random).await?));
+        for duration in durations(combination, random) {
+            members.check_exits()?;
+            let mut faults = Vec::new();
+            for nemesis in combination.nemeses() {
+                faults.push((*nemesis, nemesis::victim(members, random).await?));
+            }
+            let has_recovered =
+                nemesis::inject(members, recorder, &faults, duration, RESTART_WAIT, random).await?;
+            ensure!(has_recovered, "the cluster did not recover from {combination}");
         }
-        let duration = Duration::from_millis(random.random_range(1500..4000));
-        let has_recovered =
-            nemesis::inject(members, recorder, &faults, duration, RESTART_WAIT, random).await?;
-        ensure!(has_recovered, "the cluster did not recover from {combination}");
     }
     Ok(())
+}
+
+/// Returns the duration of each fault in one turn of `combination`.
+fn durations(combination: &Combination, random: &mut StdRng) -> Vec<Duration> {
+    let mut pick = |least, most| Duration::from_millis(random.random_range(least..most));
+    if combination.nemeses().contains(&Nemesis::Hold) {
+        // A hold looks for races with an election, so it gets several tries, most of them a little longer than one.
+        vec![pick(100, 1500), pick(800, 1600), pick(800, 1600), pick(800, 1600), pick(1500, 5000)]
+    } else if combination.nemeses().contains(&Nemesis::HeavyTail) {
+        // The longest delays must fit into the fault.
+        vec![pick(8000, 16_000)]
+    } else {
+        vec![pick(1500, 4000)]
+    }
 }

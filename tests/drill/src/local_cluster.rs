@@ -15,8 +15,10 @@ use network::namespace::DEFAULT_DIR;
 use network::{Namespace, nft};
 use nix::unistd::Pid;
 use serde_json::Value;
+use tokio::task::JoinSet;
 
 use crate::nemesis::Link;
+use crate::peer_links::{MARK, PeerLinks};
 
 const PEER_PORT: u16 = 2380;
 
@@ -138,6 +140,39 @@ impl LocalCluster {
         let text =
             fs::read_to_string(&path).with_context(|| format!("{} is not running", self.nodes[node].name))?;
         Ok(Pid::from_raw(text.trim().parse().context("invalid PID file")?))
+    }
+
+    /// Redirects the traffic between the masters through `links` for the rest of the cluster's life, and returns the
+    /// tasks that carry it. The proxy connects from the sender's namespace, so partitions still apply.
+    pub(crate) async fn redirect_peers(&self, links: &PeerLinks) -> Result<JoinSet<()>> {
+        const TABLE: &str = "ip xebec-drill-links";
+        let mut tasks = JoinSet::new();
+        for from in 0..self.masters {
+            let namespace = self.namespace(from)?.context("a master has no network namespace of its own")?;
+            let mut rules = format!(
+                "add table {TABLE}\n\
+                 add chain {TABLE} proxied {{ type nat hook output priority -100; }}\n\
+                 add chain {TABLE} direct {{ type filter hook output priority 0; }}\n"
+            );
+            for to in (0..self.masters).filter(|to| *to != from) {
+                let listener = namespace.listen((Ipv4Addr::LOCALHOST, 0).into()).await?;
+                let (peer, port) = (self.nodes[to].address, listener.local_addr()?.port());
+                let packets = format!("ip daddr {peer} tcp dport {PEER_PORT} meta mark != {MARK}");
+                // Connections that already exist would bypass the proxy, so the second rule resets them.
+                rules += &format!(
+                    "add rule {TABLE} proxied {packets} redirect to :{port}\n\
+                     add rule {TABLE} direct {packets} tcp flags psh reject with tcp reset\n"
+                );
+                tasks.spawn(links.carry(
+                    (from, to),
+                    listener,
+                    namespace.clone(),
+                    (peer, PEER_PORT).into(),
+                )?);
+            }
+            namespace.run(|| nft::apply(&rules))?.context("failed to redirect the peer traffic")?;
+        }
+        Ok(tasks)
     }
 
     /// Blocks exactly the given links by dropping their packets at the receiver. An empty list heals all

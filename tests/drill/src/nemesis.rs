@@ -4,6 +4,8 @@
 //! A fault is held until the history has evidence about it, however slow the host is: a request to each member
 //! of the minority, and two seconds in which the majority acknowledges writes steadily.
 
+mod held_links;
+pub(crate) mod large_values;
 mod plan;
 pub(crate) mod power;
 pub(crate) mod process;
@@ -24,7 +26,9 @@ use tokio::time::{Instant, sleep};
 use self::plan::Expectation;
 pub(crate) use self::plan::Plan;
 pub use self::plan::{Combination, InvalidCombination, Link, Nemesis, separate};
+pub use self::process::on_slow_disk;
 use self::process::{Clocks, DiskFault};
+use crate::peer_links::PeerLinks;
 use crate::recorder::{Recorder, member_id, wait_until};
 use crate::report::why;
 
@@ -46,6 +50,8 @@ pub(crate) enum Excuse {
 pub(crate) trait Target {
     /// Whether blocking one direction of a link also stalls the other, as dropping TCP's packets does.
     const STALLS_BOTH_WAYS: bool;
+    /// The size of the largest value that [`Target::write_large`] can store.
+    const VALUE_BYTES_MAX: usize;
 
     fn names(&self) -> Vec<String>;
     /// Returns the names of the members, followed by those of any workers.
@@ -75,10 +81,10 @@ pub(crate) trait Target {
     async fn partition(&self, links: &[Link]) -> Result<()>;
     /// Makes the leader `from` hand over to `to`.
     async fn transfer(&self, from: usize, to: usize) -> Result<()>;
-    /// Delays all traffic between members.
-    fn delay(&self, _: Duration) -> Result<()> {
-        bail!("this cluster's traffic cannot be delayed")
-    }
+    /// Returns the proxy that carries the traffic between the members.
+    fn links(&self) -> Result<&PeerLinks>;
+    /// Writes `value` through `member` to a key outside the history, and returns whether that was acknowledged.
+    async fn write_large(&self, member: usize, value: Vec<u8>) -> bool;
     async fn compact(&self) -> Result<()> {
         bail!("this cluster cannot be compacted")
     }
@@ -161,7 +167,13 @@ async fn apply(
             target.transfer(victim, (victim + random.random_range(1..members)) % members).await?
         }
         Nemesis::Member => target.wipe(victim).await?,
-        Nemesis::Delay => target.delay(Duration::from_millis(75))?,
+        Nemesis::Delay => target.links()?.change(|links| links.delay = Duration::from_millis(75)),
+        Nemesis::HeavyTail => {
+            target.links()?.change(|links| links.heavy_tail = Some(StdRng::from_rng(random)))
+        }
+        Nemesis::ThinLink | Nemesis::ThinLinks => {
+            target.links()?.change(|links| links.bandwidth.clone_from(&plan.bandwidth))
+        }
         Nemesis::SlowDisk | Nemesis::SlowDisks => return disk_faults("delay_exit=200000").await,
         Nemesis::FullDisk | Nemesis::DiskError => {
             target.excuse(victim, Excuse::DiskErrors);
@@ -174,7 +186,7 @@ async fn apply(
             recorder.note(process::flip_bit(&target.wal_dir(victim)?, random)?);
             stop(Signal::SIGKILL).await?;
         }
-        Nemesis::Clock | Nemesis::Compact | Nemesis::Flapping => {}
+        Nemesis::Clock | Nemesis::Compact | Nemesis::Flapping | Nemesis::Hold => {}
         // Links are blocked for all overlapping faults together.
         Nemesis::Isolate | Nemesis::Partition | Nemesis::Majority | Nemesis::OneWay | Nemesis::Ring => {}
     }
@@ -242,6 +254,9 @@ impl<'a, T: Target> Active<'a, T> {
 
     async fn push(&mut self, plan: Plan, random: &mut StdRng) -> Result<()> {
         self.disks.push(Box::pin(apply(self.target, self.recorder, &plan, random)).await?);
+        for state in plan.nemesis.link_states() {
+            state.add(&mut self.recorder.history(), 0);
+        }
         let has_links = !plan.links.is_empty();
         self.plans.push(plan);
         if has_links {
@@ -262,7 +277,13 @@ impl<'a, T: Target> Active<'a, T> {
                     process::signal(pid, Signal::SIGCONT)?;
                 }
             }
-            Nemesis::Delay => self.target.delay(Duration::ZERO)?,
+            Nemesis::Delay | Nemesis::Hold => {
+                self.target.links()?.change(|links| links.delay = Duration::ZERO)
+            }
+            Nemesis::HeavyTail => self.target.links()?.change(|links| links.heavy_tail = None),
+            Nemesis::ThinLink | Nemesis::ThinLinks => {
+                self.target.links()?.change(|links| links.bandwidth = None)
+            }
             Nemesis::Clock => self.shift_clock(&plan, 0)?,
             _ if !plan.links.is_empty() => self.block_links(&[]).await?,
             _ => {}
@@ -275,7 +296,8 @@ impl<'a, T: Target> Active<'a, T> {
 
     /// Blocks the links that the faults cut all the time, and `flapping`.
     async fn block_links(&self, flapping: &[Link]) -> Result<()> {
-        let steady = self.plans.iter().filter(|plan| plan.nemesis != Nemesis::Flapping);
+        let steady =
+            self.plans.iter().filter(|plan| !matches!(plan.nemesis, Nemesis::Flapping | Nemesis::Hold));
         let links: BTreeSet<Link> = steady.flat_map(|plan| &plan.links).chain(flapping).copied().collect();
         self.target.partition(&Vec::from_iter(links)).await
     }
@@ -299,14 +321,23 @@ impl<'a, T: Target> Active<'a, T> {
         self.recorder.end_fault(self.index);
     }
 
-    fn open_record(&mut self) {
-        let Active { target, recorder, plans, .. } = &*self;
-        let members = target.names().len();
-        let Expectation { minority, has_quorum } = Expectation::of(members, plans);
-        // Raft promises no progress while a leader can send but not receive.
+    /// Returns whether Raft promises progress under the faults. It does not while a leader can send but not receive,
+    /// or while messages may take longer than an election timeout.
+    fn can_progress(&self) -> bool {
         let is_symmetric = |plan: &Plan| {
             T::STALLS_BOTH_WAYS || plan.links.iter().all(|(from, to)| plan.links.contains(&(*to, *from)))
         };
+        let is_timely = |plan: &Plan| !matches!(plan.nemesis, Nemesis::HeavyTail | Nemesis::Hold);
+        Expectation::of(self.target.names().len(), &self.plans).has_quorum
+            && self.plans.iter().all(|plan| is_symmetric(plan) && is_timely(plan))
+    }
+
+    fn open_record(&mut self) {
+        let Active { target, recorder, plans, .. } = &*self;
+        let members = target.names().len();
+        let Expectation { minority, .. } = Expectation::of(members, plans);
+        // On thin links, a large value may hold up all writes for a while, so `large_values` has a rule of its own.
+        let must_serve = self.can_progress() && plans.iter().all(|plan| plan.bandwidth.is_none());
         let (victims, workers): (Vec<usize>, Vec<usize>) =
             self.victims().into_iter().partition(|node| *node < members);
         let names = target.node_names();
@@ -322,7 +353,7 @@ impl<'a, T: Target> Active<'a, T> {
             recovered: None,
             members: victims.into_iter().map(member_id).collect(),
             minority: minority.iter().copied().map(member_id).collect(),
-            must_serve: has_quorum && plans.iter().all(is_symmetric),
+            must_serve,
             workers: workers.iter().filter_map(name).collect(),
             cut: links.filter_map(|(from, to)| name(from).zip(name(to))).collect(),
             down: plans.iter().flat_map(|plan| plan.failed(members)).filter_map(name).collect(),
@@ -334,10 +365,34 @@ impl<'a, T: Target> Active<'a, T> {
 
     /// Keeps the fault up for `duration`, and then until there is evidence about it.
     pub(crate) async fn hold(&self, duration: Duration, random: &mut StdRng) -> Result<()> {
+        let Active { target, recorder, plans, .. } = self;
+        // The number of choices depends on timing, and must not shift the run's later choices.
+        let mut for_ticks = StdRng::from_rng(random);
+        let mut for_holds = StdRng::from_rng(&mut for_ticks);
+        let mut for_values = StdRng::from_rng(&mut for_ticks);
+        let end = Instant::now() + duration;
+        let holds = async {
+            if let Some(plan) = plans.iter().find(|plan| plan.nemesis == Nemesis::Hold) {
+                held_links::run(target.links()?, recorder, plan, duration, &mut for_holds).await;
+            }
+            Ok(())
+        };
+        let values = async {
+            if let Some(bandwidth) = plans.iter().find_map(|plan| plan.bandwidth.as_ref()) {
+                large_values::run(*target, recorder, bandwidth, end, self.can_progress(), &mut for_values)
+                    .await;
+            }
+            Ok(())
+        };
+        tokio::try_join!(Box::pin(self.tick_until(end, &mut for_ticks)), holds, Box::pin(values))?;
+        self.await_evidence().await;
+        Ok(())
+    }
+
+    /// Drives the faults that act periodically.
+    async fn tick_until(&self, end: Instant, random: &mut StdRng) -> Result<()> {
         let Active { target, plans, .. } = self;
-        // The number of ticks depends on timing, and must not shift the run's later choices.
-        let mut random = StdRng::from_rng(random);
-        let (end, mut is_on) = (Instant::now() + duration, true);
+        let mut is_on = true;
         while Instant::now() < end {
             let mut millis = 200;
             for plan in plans {
@@ -356,7 +411,6 @@ impl<'a, T: Target> Active<'a, T> {
             sleep(Duration::from_millis(millis)).await;
             is_on = !is_on;
         }
-        self.await_evidence().await;
         Ok(())
     }
 
@@ -394,6 +448,12 @@ impl<'a, T: Target> Active<'a, T> {
             self.pop().await?;
         }
         let has_recovered = target.recover(limit).await?;
+        // The proxy counts messages when they arrive, so its counters are complete only now.
+        if let Ok(links) = target.links() {
+            for (state, count) in links.account(|links| std::mem::take(&mut links.reached)) {
+                state.add(&mut recorder.history(), count);
+            }
+        }
         if has_recovered {
             let now = recorder.now();
             recorder.history().faults[self.index].recovered = Some(now);

@@ -20,6 +20,7 @@ use std::time::Duration;
 use checker::{Fault, Finding, History, Note, ProbeSample, Verdict};
 use parking_lot::{Mutex, MutexGuard};
 use redact::SecretValues;
+use tokio::time::Instant;
 
 use crate::clock::Clock;
 use crate::pressure;
@@ -76,6 +77,8 @@ pub(crate) struct Recorder {
     served: Mutex<Vec<Range<u64>>>,
     /// The time up to which the history has the host's starvation.
     measured_until: Mutex<u64>,
+    /// The time until which the clients that write send no request.
+    lull_until: Mutex<Option<Instant>>,
 }
 
 /// Returns the ID that the history uses for the member at `index`.
@@ -94,6 +97,7 @@ impl Recorder {
             progress: Mutex::default(),
             served: Mutex::default(),
             measured_until: Mutex::default(),
+            lull_until: Mutex::default(),
         });
         let shared = recorder.clone();
         std::thread::spawn(move || {
@@ -233,6 +237,19 @@ impl Recorder {
         checker::faults::is_steady(&times)
     }
 
+    /// Makes the clients that write wait until `end`, when they all resume at once.
+    pub(crate) fn begin_lull(&self, end: Instant) {
+        *self.lull_until.lock() = Some(end);
+    }
+
+    /// Returns once no lull is in effect.
+    pub(crate) async fn await_end_of_lull(&self) {
+        let end = *self.lull_until.lock();
+        if let Some(end) = end {
+            tokio::time::sleep_until(end).await;
+        }
+    }
+
     pub(crate) fn progress(&self, member: usize) -> Progress {
         self.progress.lock().get(&member).copied().unwrap_or_default()
     }
@@ -240,9 +257,9 @@ impl Recorder {
 
 /// Polls `is_done` until it returns true, and returns whether it did within `limit`.
 pub(crate) async fn wait_until(limit: Duration, mut is_done: impl AsyncFnMut() -> bool) -> bool {
-    let deadline = tokio::time::Instant::now() + limit;
+    let deadline = Instant::now() + limit;
     while !is_done().await {
-        if tokio::time::Instant::now() > deadline {
+        if Instant::now() > deadline {
             return false;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 pub use self::html::html;
 use self::text::length;
 use crate::clock::p50_and_max;
+use crate::coverage::{State, deposed_reads};
 use crate::recorder::Recorder;
 
 /// A checked history.
@@ -62,6 +63,10 @@ impl Run {
     ) -> Result<Run> {
         let error = outcome.context("interrupted")?.err();
         let mut run = std::mem::take(&mut *recorder.history());
+        if run.faults.iter().any(|fault| !fault.members.is_empty()) {
+            let reads = deposed_reads(&run);
+            State::DeposedRead.add(&mut run, reads);
+        }
         let incomplete = error.map(|error| {
             Finding::new(
                 "the run completes",
@@ -162,6 +167,10 @@ impl Run {
             lines.push(format!("write outage: {}", p50_and_max(&self.outages())));
             lines.push(format!("recovery after healing: {}", p50_and_max(&self.recoveries())));
         }
+        if !self.history.coverage.is_empty() {
+            let counters = self.history.coverage.iter().map(|(state, count)| format!("{state} {count}"));
+            lines.push(format!("coverage: {}", Vec::from_iter(counters).join(", ")));
+        }
         lines
     }
 
@@ -199,6 +208,7 @@ impl Run {
             "availability_percent": self.availability(),
             "outage_seconds": seconds(self.outages()),
             "recovery_seconds": seconds(self.recoveries()),
+            "coverage": self.history.coverage,
             "members": self.history.members,
             "faults": self.history.faults,
             "starvation": self.history.starvation,

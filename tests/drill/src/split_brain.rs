@@ -127,6 +127,7 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     let pause =
         recorder.begin_fault_because(pause, "This holds back its controllers' writes until it is cut off.");
     let plan = Plan {
+        bandwidth: None,
         nemesis: Nemesis::Majority,
         links: separate(nodes.len(), &minority),
         victims: minority,

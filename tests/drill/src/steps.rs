@@ -131,7 +131,17 @@ impl Runner<'_, '_, '_> {
         nodes.dedup();
         let names = cluster.node_names();
         let (nemesis, links) = match kind {
-            FaultKind::Store(nemesis) => return Ok(Plan::new(nemesis, &cluster.names(), nodes[0], random)),
+            FaultKind::Store(Nemesis::Hold) => {
+                let plan = Plan::hold(&cluster.names(), nodes[0], &others, fault.one_way.into());
+                ensure!(!plan.links.is_empty(), "{}: no master is on the other side", plan.description);
+                return Ok(plan);
+            }
+            FaultKind::Store(nemesis) => {
+                return Ok(match fault.mbit {
+                    Some(mbit) => Plan::thin(nemesis, &cluster.names(), nodes[0], mbit),
+                    None => Plan::new(nemesis, &cluster.names(), nodes[0], random),
+                });
+            }
             FaultKind::Cut => {
                 let plan = Plan::cut(&names, nodes, &others, fault.one_way.into());
                 ensure!(!plan.links.is_empty(), "{}: no node is on the other side", plan.description);
@@ -147,6 +157,7 @@ impl Runner<'_, '_, '_> {
             nemesis,
             victims: nodes,
             links,
+            bandwidth: None,
             description: format!("{} {}", kind.name(), listed.join(" and ")),
         })
     }

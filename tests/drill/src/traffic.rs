@@ -10,9 +10,11 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use tokio::task::JoinSet;
+use tokio::time::Interval;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{Api, CONFIG_MAPS, config_map};
+use crate::readers;
 use crate::recorder::Recorder;
 
 /// The client request timeout.
@@ -135,20 +137,26 @@ impl Traffic {
     pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>, load: Load, seed: u64) -> Traffic {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
+        let mut next_reader = apis.len() as u64 * CLIENTS_PER_MASTER;
         for (master, api) in apis.iter().enumerate() {
+            let client = |id| Client {
+                id,
+                load,
+                master,
+                api: api.clone(),
+                recorder: recorder.clone(),
+                random: StdRng::seed_from_u64(seed.wrapping_mul(1_000).wrapping_add(id)),
+                known: BTreeMap::new(),
+                written: 0,
+            };
             for number in 0..CLIENTS_PER_MASTER {
-                let id = master as u64 * CLIENTS_PER_MASTER + number;
-                let client = Client {
-                    id,
-                    load,
-                    master,
-                    api: api.clone(),
-                    recorder: recorder.clone(),
-                    random: StdRng::seed_from_u64(seed.wrapping_mul(1_000).wrapping_add(id)),
-                    known: BTreeMap::new(),
-                    written: 0,
-                };
-                tasks.spawn(client.work(stop.clone()));
+                tasks.spawn(client(master as u64 * CLIENTS_PER_MASTER + number).work(stop.clone()));
+            }
+            if load == Load::Heavy {
+                for turns in readers::turns(REQUEST_TIMEOUT) {
+                    tasks.spawn(client(next_reader).keep_reading(turns, stop.clone()));
+                    next_reader += 1;
+                }
             }
         }
         Traffic { tasks, stop }
@@ -185,22 +193,40 @@ impl Client {
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return requests;
             }
+            self.recorder.await_end_of_lull().await;
             let op = self.choose();
-            let called = self.recorder.now();
-            let response = execute(&self.api, &op, REQUEST_TIMEOUT).await;
-            let returned = self.recorder.now();
-            self.learn(&op, &response);
-            let is_write = matches!(op, Op::Put { .. } | Op::Create { .. });
-            let request = Request { client: self.id, master: self.master, called, returned, op, response };
-            if request.response != Response::Conflict {
-                self.recorder.observe(self.master, called..returned, is_write, request.is_acknowledged());
-            }
-            requests.push(request);
+            requests.push(self.send(op).await);
         }
     }
 
+    async fn keep_reading(mut self, mut turns: Interval, stop: CancellationToken) -> Vec<Request> {
+        let mut requests = Vec::new();
+        while stop.run_until_cancelled(turns.tick()).await.is_some() {
+            let key = self.choose_key();
+            requests.push(self.send(Op::Get { key }).await);
+        }
+        requests
+    }
+
+    async fn send(&mut self, op: Op) -> Request {
+        let called = self.recorder.now();
+        let response = execute(&self.api, &op, REQUEST_TIMEOUT).await;
+        let returned = self.recorder.now();
+        self.learn(&op, &response);
+        let is_write = matches!(op, Op::Put { .. } | Op::Create { .. });
+        let request = Request { client: self.id, master: self.master, called, returned, op, response };
+        if request.response != Response::Conflict {
+            self.recorder.observe(self.master, called..returned, is_write, request.is_acknowledged());
+        }
+        request
+    }
+
+    fn choose_key(&mut self) -> String {
+        format!("{PREFIX}k{}", self.random.random_range(0..KEYS))
+    }
+
     fn choose(&mut self) -> Op {
-        let mut key = format!("{PREFIX}k{}", self.random.random_range(0..KEYS));
+        let mut key = self.choose_key();
         self.written += 1;
         let value = format!("{}-{}", self.id, self.written);
         match self.random.random_range(0..100) {

@@ -32,9 +32,9 @@ pub(crate) struct Jepsen {
     #[arg(long, value_delimiter = ',', default_value = "all")]
     workload: Vec<String>,
     /// Faults: all, none, or some of kill, kill-majority, kill-all, power-cut, pause, restart, transfer, isolate,
-    /// partition, majority, one-way, ring, flapping, delay, clock, member, compact, slow-disk, slow-disks, full-disk,
-    /// disk-error, corrupt. Faults that are joined by a plus overlap, as in slow-disks+kill
-    /// [default: kill,pause,partition].
+    /// partition, majority, one-way, ring, flapping, delay, heavy-tail, hold, thin-link, thin-links, clock, member,
+    /// compact, slow-disk, slow-disks, full-disk, disk-error, corrupt. Faults that are joined by a plus overlap, as in
+    /// slow-disks+kill [default: kill,pause,partition,hold].
     #[arg(long, value_delimiter = ',')]
     nemesis: Vec<String>,
     /// Duration of each workload. It runs longer if some fault has not been injected yet.
@@ -96,7 +96,7 @@ fn run_all(jepsen: &Jepsen) -> Result<Verdict> {
             "starting members requires root; run with sudo, or use --endpoints"
         );
         if jepsen.nemesis.is_empty() {
-            nemeses = vec!["kill".parse()?, "pause".parse()?, "partition".parse()?];
+            nemeses = vec!["kill".parse()?, "pause".parse()?, "partition".parse()?, "hold".parse()?];
         }
         if jepsen.etcd.is_none() || jepsen.compare {
             systems.push(System::Xebec(jepsen.binary.clone().map_or_else(std::env::current_exe, Ok)?));

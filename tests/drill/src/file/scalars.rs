@@ -191,7 +191,7 @@ impl FaultKind {
         use Nemesis::*;
         let store = [
             Transfer, Partition, Majority, OneWay, Ring, Flapping, Clock, Member, SlowDisk, FullDisk,
-            DiskError, Corrupt,
+            DiskError, Corrupt, HeavyTail, Hold, ThinLink, ThinLinks,
         ];
         let mut all =
             vec![FaultKind::Cut, FaultKind::Kill, FaultKind::Freeze, FaultKind::Restart, FaultKind::Crash];

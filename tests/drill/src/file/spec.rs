@@ -1,5 +1,6 @@
 //! The fields of a drill file. `docs/guide/drills.md` is their reference.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -173,12 +174,14 @@ fn default_wait() -> Time {
 pub(crate) struct FaultStep {
     pub(crate) kind: KindRef,
     pub(crate) nodes: Vec<NodeRef>,
-    /// The other side of a cut; by default, all other nodes.
+    /// The other side of a cut or a hold; by default, all other nodes.
     #[serde(default)]
     pub(crate) from: Vec<NodeRef>,
-    /// Whether a cut drops only what `nodes` send.
+    /// Whether a cut or a hold affects only what `nodes` send.
     #[serde(default)]
     pub(crate) one_way: bool,
+    /// The rate of a thin link in Mbit/s; by default, the seed picks one.
+    pub(crate) mbit: Option<NonZeroU32>,
     /// How long the step holds the fault. Without it, the fault stays until `heal`.
     #[serde(rename = "for")]
     pub(crate) duration: Option<TimeRange>,

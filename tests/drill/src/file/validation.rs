@@ -234,16 +234,29 @@ impl Validator<'_> {
         }
         for kind in kinds {
             let name = kind.name();
-            if kind != FaultKind::Cut && (fault.one_way || !fault.from.is_empty()) {
-                self.reject(field, format!("`from` and `oneWay` apply to cut, not to {name}"));
+            let has_sides = matches!(kind, FaultKind::Cut | FaultKind::Store(Nemesis::Hold));
+            if !has_sides && (fault.one_way || !fault.from.is_empty()) {
+                self.reject(field, format!("`from` and `oneWay` apply to cut and hold, not to {name}"));
+            }
+            if fault.mbit.is_some()
+                && !matches!(kind, FaultKind::Store(Nemesis::ThinLink | Nemesis::ThinLinks))
+            {
+                self.reject(
+                    format!("{field}.mbit"),
+                    format!("applies to thin-link and thin-links, not to {name}"),
+                );
             }
             let FaultKind::Store(nemesis) = kind else { continue };
+            if has_sides && fault.from.iter().any(|node| node.role() != Role::Master) {
+                self.reject(format!("{field}.from"), format!("must name only masters for {name}"));
+            }
             if nemesis == Nemesis::Transfer && fault.nodes != [NodeRef::Leader] {
                 self.reject(format!("{field}.nodes"), "must be [leader] for a transfer");
             } else if !matches!(&fault.nodes[..], [node] if node.role() == Role::Master) {
                 self.reject(format!("{field}.nodes"), format!("must be one master for {name}"));
             }
-            if matches!(nemesis, Nemesis::Flapping | Nemesis::Clock) && fault.duration.is_none() {
+            let is_timed = matches!(nemesis, Nemesis::Flapping | Nemesis::Clock) || nemesis.stalls_links();
+            if is_timed && fault.duration.is_none() {
                 self.reject(format!("{field}.for"), format!("is required for {name}"));
             }
         }

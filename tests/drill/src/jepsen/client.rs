@@ -17,7 +17,7 @@ use rand::rngs::StdRng;
 
 use crate::recorder::{Recorder, member_id};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(super) async fn connect(endpoint: &str) -> Result<Etcd> {
     Ok(Box::pin(Etcd::connect([endpoint], Some(ConnectOptions::new().with_connect_timeout(REQUEST_TIMEOUT))))

@@ -22,15 +22,14 @@ use nix::unistd::Pid;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::client::{Shared, attempt, connect};
-use super::proxy::{Conditions, forward};
 use super::watchers::leads;
 use crate::nemesis::power::Durable;
 use crate::nemesis::process::{self, Clocks, DiskFault};
 use crate::nemesis::{Excuse, Link, RESTART_WAIT, Target};
+use crate::peer_links::{PeerLinks, forward_clients};
 use crate::recorder::wait_until;
 
 const CLIENT_PORT: u16 = 2379;
@@ -110,7 +109,7 @@ pub(super) struct Members {
     starts: AtomicUsize,
     /// The first unexpected exit.
     violation: OnceLock<Verdict>,
-    conditions: watch::Sender<Conditions>,
+    links: PeerLinks,
     clocks: Option<Clocks>,
     pub(super) clients: Vec<Etcd>,
     /// The run whose revisions the compaction nemesis compacts.
@@ -150,7 +149,7 @@ impl Members {
             violation: OnceLock::new(),
             namespaces: Vec::new(),
             processes: Mutex::new((0..count).map(|_| Process::default()).collect()),
-            conditions: watch::Sender::new(Conditions::default()),
+            links: PeerLinks::default(),
             clocks: skews_clocks.then(|| Clocks::build(dir.path())).transpose()?,
             clients: Vec::new(),
             run: OnceLock::new(),
@@ -164,21 +163,12 @@ impl Members {
         for (to, namespace) in members.namespaces.iter().enumerate() {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             members.clients.push(connect(&format!("http://{}", listener.local_addr()?)).await?);
-            let target = |port| (namespace.clone(), address(to, port));
-            members.proxies.spawn(forward(
-                listener,
-                target(CLIENT_PORT),
-                None,
-                members.conditions.subscribe(),
-            ));
+            members.proxies.spawn(forward_clients(listener, namespace.clone(), address(to, CLIENT_PORT)));
+            // A namespace has only a loopback interface, on which the proxy stands in for the other members.
+            let peer = address(to, PEER_PORT);
             for from in (0..count).filter(|from| *from != to) {
-                let listener = members.namespaces[from].listen(address(to, PEER_PORT)).await?;
-                members.proxies.spawn(forward(
-                    listener,
-                    target(PEER_PORT),
-                    Some((from, to)),
-                    members.conditions.subscribe(),
-                ));
+                let listener = members.namespaces[from].listen(peer).await?;
+                members.proxies.spawn(members.links.carry((from, to), listener, namespace.clone(), peer)?);
             }
         }
         Ok(members)
@@ -322,6 +312,8 @@ impl Members {
 
 impl Target for Members {
     const STALLS_BOTH_WAYS: bool = false;
+    /// The default of `--max-request-bytes`, less room for the key and the headers.
+    const VALUE_BYTES_MAX: usize = (1536 << 10) - 256;
 
     fn names(&self) -> Vec<String> {
         (0..self.namespaces.len()).map(name).collect()
@@ -394,7 +386,7 @@ impl Target for Members {
     }
 
     async fn partition(&self, links: &[Link]) -> Result<()> {
-        self.conditions.send_modify(|conditions| conditions.blocked = links.to_vec());
+        self.links.change(|conditions| conditions.blocked = links.to_vec());
         Ok(())
     }
 
@@ -407,9 +399,12 @@ impl Target for Members {
         Ok(())
     }
 
-    fn delay(&self, delay: Duration) -> Result<()> {
-        self.conditions.send_modify(|conditions| conditions.delay = delay);
-        Ok(())
+    fn links(&self) -> Result<&PeerLinks> {
+        Ok(&self.links)
+    }
+
+    async fn write_large(&self, member: usize, value: Vec<u8>) -> bool {
+        Box::pin(self.clients[member].kv_client().put("large", value, None)).await.is_ok()
     }
 
     async fn compact(&self) -> Result<()> {

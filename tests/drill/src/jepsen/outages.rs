@@ -1,10 +1,11 @@
-//! `xebec bench outages`: how long writes stop on slow disks and slow links, with default settings, beside etcd.
+//! `xebec bench outages`: how long writes stop on slow disks and slow or thin links, with default settings, beside etcd.
 //!
 //! Each row is a cluster of three members. Clients write to every member at a fixed rate, without waiting for earlier
 //! responses, so that a request that hangs does not delay the sight of a recovery. Rows mostly wait, and run side by
 //! side.
 
 use std::fmt::{self, Display, Formatter};
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +15,16 @@ use etcd_client::Client as Etcd;
 use futures::future::{join_all, try_join_all};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout};
 
 use super::client::attempt;
 use super::members::{Members, Setup};
 use crate::nemesis::Target;
+use crate::nemesis::large_values::incompressible;
+use crate::peer_links::Bandwidth;
 use crate::recorder::{Printer, interrupted, wait_until};
 
 const MEMBERS: usize = 3;
@@ -36,9 +41,13 @@ const ARRIVAL: Duration = Duration::from_millis(50);
 /// Disks count as fast up to this delay. On them, the median outage after a kill must stay below [`KILL_BUDGET`].
 const FAST_DISK: Duration = Duration::from_millis(1);
 const KILL_BUDGET: Duration = Duration::from_millis(700);
+/// The sizes of the large values on thin links. Each is written through the leader, and then through a follower.
+const LARGE_BYTES: [usize; 2] = [1_000_000, Members::VALUE_BYTES_MAX];
+/// After a large value, Xebec counts as not serving if it stops for this much more than twice as long as etcd.
+const LARGE_MARGIN: Duration = Duration::from_secs(5);
 
 /// The header of a table of [`Row::cells`].
-pub const COLUMNS: [&str; 9] = [
+pub const COLUMNS: [&str; 11] = [
     "CONDITION",
     "SYSTEM",
     "FORMS",
@@ -48,6 +57,8 @@ pub const COLUMNS: [&str; 9] = [
     "SIGTERM: P50/MAX",
     "FAILED",
     "KILL: P50/MAX",
+    "LARGE: P50/MAX",
+    "FAILED",
 ];
 
 /// What all members of a cluster are subject to, from their first start.
@@ -57,6 +68,8 @@ pub enum Condition {
     Fsync(Duration),
     /// The round trip between two members takes this much longer.
     RoundTrip(Duration),
+    /// Each member can send this many Mbit/s to the others together, and clients also write large values.
+    Bandwidth(NonZeroU32),
 }
 
 impl Display for Condition {
@@ -64,6 +77,7 @@ impl Display for Condition {
         match self {
             Condition::Fsync(time) => write!(f, "fsync {} ms", time.as_millis()),
             Condition::RoundTrip(time) => write!(f, "round trip {} ms", time.as_millis()),
+            Condition::Bandwidth(mbit) => write!(f, "{mbit} Mbit/s"),
         }
     }
 }
@@ -101,6 +115,10 @@ pub struct Row {
     graceful_failures: usize,
     /// The longest time without an acknowledged write, for each kill of the leader.
     kills: Vec<Duration>,
+    /// The longest time without an acknowledged small write, for each large value.
+    large: Vec<Duration>,
+    /// The large values that were not acknowledged.
+    large_failures: usize,
     /// Why a step failed.
     problem: Option<String>,
 }
@@ -112,6 +130,22 @@ fn median(times: &[Duration]) -> Option<Duration> {
 }
 
 impl Row {
+    fn new(condition: Condition, is_etcd: bool) -> Row {
+        Row {
+            condition,
+            is_etcd,
+            forms: None,
+            restarts: None,
+            hold: None,
+            graceful: Vec::new(),
+            graceful_failures: 0,
+            kills: Vec::new(),
+            large: Vec::new(),
+            large_failures: 0,
+            problem: None,
+        }
+    }
+
     fn system(&self) -> &'static str {
         if self.is_etcd { "etcd" } else { "xebec" }
     }
@@ -130,14 +164,17 @@ impl Row {
             spread(&self.graceful),
             (!self.graceful.is_empty()).then(|| self.graceful_failures.to_string()),
             spread(&self.kills),
+            spread(&self.large),
+            (!self.large.is_empty()).then(|| self.large_failures.to_string()),
         ];
         let mut cells = vec![self.condition.to_string(), self.system().to_owned()];
         cells.extend(measured.map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
         cells
     }
 
-    /// Returns the step that failed, if any, and for Xebec every result that misses its goal.
-    pub fn remarks(&self) -> Vec<String> {
+    /// Returns the step that failed, if any, and for Xebec every result that misses its goal. Some goals are relative to
+    /// etcd's row for the same condition in `table`.
+    pub fn remarks(&self, table: &[Row]) -> Vec<String> {
         let mut remarks = Vec::from_iter(self.problem.clone());
         if !self.is_etcd {
             if self.hold.is_some_and(|(elections, _)| elections > 0) {
@@ -150,13 +187,22 @@ impl Row {
             if is_fast && median(&self.kills).is_some_and(|outage| outage >= KILL_BUDGET) {
                 remarks.push(format!("the median outage after a kill is not below {KILL_BUDGET:?}"));
             }
+            if let Some(etcd) = table.iter().find(|row| row.is_etcd && row.condition == self.condition) {
+                let longest = self.large.iter().max().zip(etcd.large.iter().max());
+                if longest.is_some_and(|(own, etcd)| *own > *etcd * 2 + LARGE_MARGIN) {
+                    remarks.push("did not serve after a large value, while etcd did".to_owned());
+                }
+                if etcd.problem.is_none() && etcd.large_failures == 0 && self.large_failures > 0 {
+                    remarks.push("failed large writes, while etcd acknowledged all".to_owned());
+                }
+            }
         }
         remarks.into_iter().map(|remark| format!("{}, {}: {remark}", self.condition, self.system())).collect()
     }
 
     /// Returns whether this row is etcd's, or meets all goals.
-    pub fn passes(&self) -> bool {
-        self.is_etcd || self.remarks().is_empty()
+    pub fn passes(&self, table: &[Row]) -> bool {
+        self.is_etcd || self.remarks(table).is_empty()
     }
 }
 
@@ -180,27 +226,22 @@ pub fn run(options: &Options, print: &Printer) -> Result<Vec<Row>> {
 fn run_row(options: &Options, condition: Condition, etcd: Option<&PathBuf>, print: &Printer) -> Result<Row> {
     let mut setup = Setup::new(etcd.unwrap_or(&options.xebec), etcd.is_some(), MEMBERS);
     let mut delay = Duration::ZERO;
+    let mut bandwidth = None;
     match condition {
         Condition::Fsync(time) => setup.fsync_delay = time,
         Condition::RoundTrip(time) => delay = time / 2,
+        Condition::Bandwidth(mbit) => bandwidth = Some(Bandwidth { members: (0..MEMBERS).collect(), mbit }),
     }
-    let mut row = Row {
-        condition,
-        is_etcd: etcd.is_some(),
-        forms: None,
-        restarts: None,
-        hold: None,
-        graceful: Vec::new(),
-        graceful_failures: 0,
-        kills: Vec::new(),
-        problem: None,
-    };
+    let mut row = Row::new(condition, etcd.is_some());
     let name = format!("{condition}, {}", row.system());
     let narrate = |step: &str| print(&format!("{name}: {step}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(async {
         let members = Box::pin(Members::create(setup)).await?;
-        members.delay(delay)?;
+        members.links()?.change(|links| {
+            links.delay = delay;
+            links.bandwidth = bandwidth;
+        });
         let load = Load::start(&members);
         tokio::select! {
             outcome = Box::pin(measure(&load, options, &mut row, &narrate)) => Ok(outcome),
@@ -250,7 +291,33 @@ async fn measure(load: &Load<'_>, options: &Options, row: &mut Row, narrate: &dy
         load.start_members(&[leader]).await.context("the killed leader did not return")?;
         load.settle().await;
     }
+
+    if let Condition::Bandwidth(mbit) = row.condition {
+        narrate("writing large values");
+        write_large_values(load, &Bandwidth { members: all, mbit }, row).await?;
+    }
     members.check_exits()
+}
+
+async fn write_large_values(load: &Load<'_>, bandwidth: &Bandwidth, row: &mut Row) -> Result<()> {
+    let mut random = StdRng::seed_from_u64(0);
+    for bytes in LARGE_BYTES {
+        for offset in [0, 1] {
+            let member = (load.members.leader().await? + offset) % MEMBERS;
+            let value = incompressible(bytes, &mut random);
+            let called = Instant::now();
+            if timeout(SERVE_WAIT, load.members.write_large(member, value)).await != Ok(true) {
+                row.large_failures += 1;
+            }
+            // A write that has failed may still be on its way to the leader, and stop the others only later.
+            sleep_until(called + bandwidth.time_for(bytes * MEMBERS)).await;
+            let resumed = load.await_service(&bandwidth.members, Instant::now()).await;
+            resumed.with_context(|| format!("did not serve after a value of {bytes} bytes"))?;
+            row.large.push(load.outage(called));
+            load.settle().await;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the highest term of any member.
@@ -380,5 +447,23 @@ impl Load<'_> {
         sleep(CALM).await;
         self.drain().await;
         self.log.lock().writes.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn xebec_must_serve_large_values_where_etcd_does() {
+        let row = |is_etcd, seconds, large_failures| Row {
+            large: vec![Duration::from_secs(seconds)],
+            large_failures,
+            ..Row::new(Condition::Bandwidth(NonZeroU32::MIN), is_etcd)
+        };
+        assert!(row(false, 5, 0).passes(&[row(true, 4, 0)]));
+        assert!(!row(false, 60, 0).passes(&[row(true, 4, 0)]));
+        assert!(!row(false, 5, 1).passes(&[row(true, 4, 0)]));
+        assert!(row(false, 20, 1).passes(&[row(true, 17, 1)]));
     }
 }

@@ -1,13 +1,19 @@
 //! The kinds of fault, and the choice of their victims. This module only decides; [`super`] acts.
 
 use std::fmt::{self, Display, Formatter};
+use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
+use crate::coverage::State;
 use crate::names::{self, UnknownName};
+use crate::peer_links::Bandwidth;
+
+/// The rates in Mbit/s from which the seed picks that of a thin link.
+const THIN_RATES: [u32; 3] = [4, 8, 20];
 
 /// A directed link between two nodes, as a pair of indexes.
 pub type Link = (usize, usize);
@@ -38,11 +44,15 @@ pub enum Nemesis {
     KillAll,
     PowerCut,
     SlowDisks,
+    HeavyTail,
+    Hold,
+    ThinLink,
+    ThinLinks,
 }
 
 impl Nemesis {
     /// Every nemesis, with its name and what it does.
-    pub const ALL: [(Nemesis, &str, &str); 22] = [
+    pub const ALL: [(Nemesis, &str, &str); 26] = [
         (Nemesis::Kill, "kill", "SIGKILL"),
         (Nemesis::Pause, "pause", "SIGSTOP"),
         (Nemesis::Restart, "restart", "SIGTERM and restart"),
@@ -65,13 +75,34 @@ impl Nemesis {
         (Nemesis::KillAll, "kill-all", "SIGKILL all"),
         (Nemesis::PowerCut, "power-cut", "cut the power of all"),
         (Nemesis::SlowDisks, "slow-disks", "200 ms fsync everywhere"),
+        (Nemesis::HeavyTail, "heavy-tail", "peer delays of 5 ms to 10 s"),
+        (Nemesis::Hold, "hold", "hold and release traffic"),
+        (Nemesis::ThinLink, "thin-link", "large values on a thin link"),
+        (Nemesis::ThinLinks, "thin-links", "large values on thin links"),
     ];
+
+    /// Returns the states that the nemesis aims at in the proxy between the members.
+    pub(crate) fn link_states(self) -> &'static [State] {
+        match self {
+            Nemesis::HeavyTail => &[State::DelayedOneSecond, State::DelayedFiveSeconds],
+            Nemesis::Hold => &[State::Released, State::ReleasedInStage],
+            Nemesis::ThinLink | Nemesis::ThinLinks => &[State::Queued],
+            _ => &[],
+        }
+    }
+
+    /// Returns whether the nemesis can keep messages waiting in the proxy for longer than an election timeout.
+    pub(crate) fn stalls_links(self) -> bool {
+        !self.link_states().is_empty()
+    }
 
     /// Returns what the nemesis takes control of.
     fn controls(self) -> &'static [Control] {
         use Nemesis::*;
         match self {
-            Delay => &[Control::Latency],
+            Delay | HeavyTail => &[Control::Latency],
+            Hold => &[Control::Links, Control::Latency],
+            ThinLink | ThinLinks => &[Control::Bandwidth],
             SlowDisk | SlowDisks => &[Control::Disks],
             Clock => &[Control::Clocks],
             Compact => &[Control::History],
@@ -109,6 +140,7 @@ impl FromStr for Nemesis {
 enum Control {
     Disks,
     Latency,
+    Bandwidth,
     Clocks,
     History,
     Links,
@@ -126,7 +158,9 @@ pub enum InvalidCombination {
     #[error(transparent)]
     Unknown(#[from] UnknownName),
     /// Two parts control the same thing.
-    #[error("{0} and {1} cannot overlap; combine at most one fault each of processes, disks and links")]
+    #[error(
+        "{0} and {1} cannot overlap; combine at most one fault each of processes, disks, links, latency and bandwidth"
+    )]
     Conflict(&'static str, &'static str),
 }
 
@@ -255,7 +289,10 @@ impl Expectation {
                 [plan.links.clone(), links_where(members, |a, b| failed.contains(&a) || failed.contains(&b))];
             has_failures |= !failed.is_empty();
             unreliable.extend(links.concat());
-            if !matches!(plan.nemesis, Nemesis::Flapping | Nemesis::FullDisk | Nemesis::DiskError) {
+            if !matches!(
+                plan.nemesis,
+                Nemesis::Flapping | Nemesis::Hold | Nemesis::FullDisk | Nemesis::DiskError
+            ) {
                 cut.extend(links.concat());
                 down.extend(failed.iter().copied());
             }
@@ -291,8 +328,9 @@ impl From<bool> for Direction {
 pub(crate) struct Plan {
     pub(crate) nemesis: Nemesis,
     pub(crate) victims: Vec<usize>,
-    /// The links to block.
+    /// The links to block or to hold.
     pub(crate) links: Vec<Link>,
+    pub(crate) bandwidth: Option<Bandwidth>,
     pub(crate) description: String,
 }
 
@@ -325,7 +363,28 @@ impl Plan {
             (Direction::Outbound, []) => format!("drop all traffic from {}", list(&side)),
             (Direction::Outbound, _) => format!("drop traffic from {} to {}", list(&side), list(others)),
         };
-        Plan { nemesis: Nemesis::Isolate, victims: side, links, description }
+        Plan { nemesis: Nemesis::Isolate, victims: side, links, bandwidth: None, description }
+    }
+
+    /// Plans to hold the links that [`Plan::cut`] would block.
+    pub(crate) fn hold(names: &[String], victim: usize, others: &[usize], direction: Direction) -> Plan {
+        let peers = Vec::from_iter(others.iter().map(|other| names[*other].as_str()));
+        let peers = if peers.is_empty() { "its peers".to_owned() } else { peers.join(" and ") };
+        let (action, name) = (Nemesis::Hold.entry().2, &names[victim]);
+        let description = match direction {
+            Direction::Both => format!("{action} between {name} and {peers}"),
+            Direction::Outbound => format!("{action} from {name} to {peers}"),
+        };
+        Plan { nemesis: Nemesis::Hold, description, ..Plan::cut(names, vec![victim], others, direction) }
+    }
+
+    /// Plans a limit on the bandwidth of `victim`, or of every member for [`Nemesis::ThinLinks`].
+    pub(crate) fn thin(nemesis: Nemesis, names: &[String], victim: usize, mbit: NonZeroU32) -> Plan {
+        let victims = if nemesis == Nemesis::ThinLinks { (0..names.len()).collect() } else { vec![victim] };
+        let listed = Vec::from_iter(victims.iter().map(|victim| names[*victim].as_str()));
+        let description = format!("{} of {mbit} Mbit/s: {}", nemesis.entry().2, listed.join(", "));
+        let bandwidth = Some(Bandwidth { members: victims.clone(), mbit });
+        Plan { nemesis, victims, links: Vec::new(), bandwidth, description }
     }
 
     /// Plans a fault that hits `victim`, or a group around it.
@@ -347,7 +406,7 @@ impl Plan {
         let shaped = |shape: Shape| {
             let (victims, description) = shape.describe(name);
             let victims = if victims.is_empty() { order.clone() } else { victims };
-            Plan { nemesis, victims, links: shape.links(members), description }
+            Plan { nemesis, victims, links: shape.links(members), bandwidth: None, description }
         };
         let (victims, links) = match nemesis {
             Nemesis::Isolate => return shaped(Shape::Isolate(victim)),
@@ -366,13 +425,26 @@ impl Plan {
             Nemesis::KillAll | Nemesis::PowerCut => {
                 let returning: Vec<String> = order[..=members / 2].iter().copied().map(name).collect();
                 let description = format!("{}, and start only {}", nemesis.entry().2, returning.join(", "));
-                return Plan { nemesis, victims: order, links: Vec::new(), description };
+                return Plan { nemesis, victims: order, links: Vec::new(), bandwidth: None, description };
             }
-            Nemesis::Delay | Nemesis::Compact | Nemesis::SlowDisks => ((0..members).collect(), Vec::new()),
+            Nemesis::Hold => return Plan::hold(names, victim, &[], Direction::Both),
+            Nemesis::ThinLink | Nemesis::ThinLinks => {
+                let mbit = NonZeroU32::new(THIN_RATES[random.random_range(0..THIN_RATES.len())]);
+                return Plan::thin(nemesis, names, victim, mbit.expect("invariant: no rate is zero"));
+            }
+            Nemesis::Delay | Nemesis::HeavyTail | Nemesis::Compact | Nemesis::SlowDisks => {
+                ((0..members).collect(), Vec::new())
+            }
             _ => (vec![victim], Vec::new()),
         };
         let listed: Vec<String> = victims.iter().copied().map(name).collect();
-        Plan { nemesis, victims, links, description: format!("{}: {}", nemesis.entry().2, listed.join(", ")) }
+        Plan {
+            nemesis,
+            victims,
+            links,
+            bandwidth: None,
+            description: format!("{}: {}", nemesis.entry().2, listed.join(", ")),
+        }
     }
 }
 
@@ -442,6 +514,7 @@ mod tests {
         check(&[(Nemesis::Flapping, 0), (Nemesis::Kill, 1)], 0, false);
         check(&[(Nemesis::KillMajority, 0)], 1, false);
         check(&[(Nemesis::PowerCut, 0)], 0, true);
+        check(&[(Nemesis::Hold, 0), (Nemesis::Kill, 1)], 0, false);
         check(&[(Nemesis::Ring, 0)], 0, true);
     }
 }

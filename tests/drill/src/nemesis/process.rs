@@ -130,21 +130,15 @@ impl DiskFault {
 }
 
 /// Returns a command that runs `program` with `delay` added to each of its syncs, under the process ID of the command.
-/// Unlike a [`DiskFault`], it applies from the start, and other system calls run at full speed.
-pub(crate) fn on_slow_disk(program: &Path, delay: Duration) -> Command {
+/// The delay applies from the start, and other system calls run at full speed.
+pub fn on_slow_disk(program: &Path, delay: Duration) -> Command {
     let mut command = Command::new("strace");
-    command.args([
-        "-D",
-        "-f",
-        "--seccomp-bpf",
-        "-qq",
-        "-o",
-        "/dev/null",
-        "-e",
-        "trace=fsync,fdatasync",
-        "-e",
-    ]);
-    command.arg(format!("inject=fsync,fdatasync:delay_exit={}", delay.as_micros())).arg(program);
+    // With -D the child process is `program` itself, and the tracer exits when it does.
+    command.args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null", "--signal=none"]);
+    // strace stops a new thread at every system call until its first traced one, so also trace the calls with which
+    // the threads of glibc and Go start.
+    command.arg("--trace=fsync,fdatasync,set_robust_list,sigaltstack");
+    command.arg(format!("--inject=fsync,fdatasync:delay_exit={}", delay.as_micros())).arg(program);
     command
 }
 

@@ -62,6 +62,8 @@ fn mistakes_are_located() -> Result<()> {
         ("web.yaml", "app.yaml", "drill.yaml:3: manifests[0]: failed to read"),
         ("kind: cut", "kind: melt", "drill.yaml:8: steps[0].fault.kind: unknown fault melt"),
         ("kind: cut", "kind: corrupt", "drill.yaml:8: steps[0].fault.nodes: must be one master"),
+        ("kind: cut", "kind: cut, mbit: 4", "drill.yaml:8: steps[0].fault.mbit: applies to thin-link"),
+        ("kind: cut", "kind: hold", "drill.yaml:8: steps[0].fault.for: is required for hold"),
         ("worker-of(app=web)", "worker-3", "drill.yaml:8: steps[0].fault.nodes[0]: there is no such node"),
         ("up: web", "up: wbe", "drill.yaml:9: steps[1].wait.until.up: no probe is called wbe"),
         ("- heal", "- xebec: [down]", "drill.yaml:10: steps[2].xebec: not a client command"),

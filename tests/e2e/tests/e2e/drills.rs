@@ -23,6 +23,17 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::fencing", run: || drill(&["fencing", "--seed", "2", "--runs", &runs(1, 20)]) },
 ];
 
+/// These take minutes.
+pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
+    Scenario { name: "drills::links", run: || link_faults("drill run links --runs 3") },
+    Scenario {
+        name: "drills::jepsen_links",
+        run: || {
+            link_faults("jepsen --workload register --nemesis hold,heavy-tail,thin-link,thin-links --time 4m")
+        },
+    },
+];
+
 /// Maximum time for all masters to serve and agree again after a fault is healed.
 const CONVERGE: Duration = Duration::from_secs(5);
 
@@ -73,6 +84,25 @@ fn jepsen() -> Result<()> {
     binary::xebec(&["check", "lin", &file, "--html", &report])?;
     let page = fs::read_to_string(&report)?;
     ensure!(page.contains("fails by design") && page.contains("two holders at once"), "{page}");
+    Ok(())
+}
+
+/// The store passes under faults of its links, and those reach the states that they aim at.
+fn link_faults(command: &str) -> Result<()> {
+    let output = binary::xebec(&Vec::from_iter(command.split(' ').chain(["-o", "json"])))?;
+    ensure!(output.code == 0, "exit code {}:\n{}", output.code, output.err);
+    let result: Value = serde_json::from_str(&output.out)?;
+    let coverage = &result["runs"][0]["coverage"];
+    for state in [
+        "delays-over-1s",
+        "partial-releases",
+        "waits-for-bandwidth",
+        "large-values",
+        "reads-on-deposed-leader",
+    ] {
+        ensure!(coverage[state].as_u64() > Some(0), "{state} was not reached: {coverage}");
+    }
+    note(format!("coverage: {coverage}"));
     Ok(())
 }
 

@@ -124,6 +124,7 @@ fn main() -> ExitCode {
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(benchmarks::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(drills::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(drill_files::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(controller_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(security::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),

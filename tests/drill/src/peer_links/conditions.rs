@@ -1,0 +1,147 @@
+//! Decides when the bytes that one member sends arrive at another. It reads no clock.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::time::Instant;
+
+use crate::coverage::State;
+use crate::nemesis::Link;
+
+/// The most bytes that cross a link as one unit.
+pub(super) const CHUNK_BYTES: usize = 16 << 10;
+/// The payload of a TCP segment on Ethernet, and the size of its headers.
+pub(super) const SEGMENT_BYTES: usize = 1448;
+const HEADER_BYTES: usize = 66;
+
+/// The Pareto distribution of heavy-tailed delays. The median is 10 ms, and one chunk in 200 takes over a second.
+const TAIL_MIN: Duration = Duration::from_millis(5);
+const TAIL_MAX: Duration = Duration::from_secs(10);
+
+/// A limit on what some members can send and receive. All connections of a member share it, to whichever peer.
+#[derive(Clone, Debug)]
+pub(crate) struct Bandwidth {
+    pub(crate) members: Vec<usize>,
+    pub(crate) mbit: NonZeroU32,
+}
+
+impl Bandwidth {
+    /// Returns the time for which `bytes` and their headers occupy a link.
+    pub(crate) fn time_for(&self, bytes: usize) -> Duration {
+        let bits = 8 * (bytes + bytes.div_ceil(SEGMENT_BYTES) * HEADER_BYTES);
+        Duration::from_micros(bits as u64) / self.mbit.get()
+    }
+}
+
+/// One direction of a member's attachment to the network.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Bottleneck {
+    From(usize),
+    To(usize),
+}
+
+/// A chunk of bytes on its way.
+#[derive(Clone, Copy)]
+pub(super) struct Transit {
+    link: Link,
+    pub(super) sent: Instant,
+    /// The time at which its last byte has passed the bottleneck, if there is one.
+    pub(super) departs: Instant,
+    /// Its delay from the heavy-tailed distribution.
+    tail: Duration,
+}
+
+/// The current state of the links.
+#[derive(Default)]
+pub(crate) struct Conditions {
+    /// The links that deliver nothing.
+    pub(crate) blocked: Vec<Link>,
+    /// The links that deliver only what was sent before the given time.
+    pub(crate) held: BTreeMap<Link, Instant>,
+    /// The one-way delay of every link.
+    pub(crate) delay: Duration,
+    /// If set, each chunk gets a further delay, which is drawn from this generator.
+    pub(crate) heavy_tail: Option<StdRng>,
+    pub(crate) bandwidth: Option<Bandwidth>,
+    /// The number of chunks that have reached each state.
+    pub(crate) reached: BTreeMap<State, u64>,
+    busy_until: BTreeMap<Bottleneck, Instant>,
+}
+
+impl Conditions {
+    fn bottleneck(&self, (from, to): Link) -> Option<(Bottleneck, &Bandwidth)> {
+        let bandwidth = self.bandwidth.as_ref()?;
+        if bandwidth.members.contains(&from) {
+            Some((Bottleneck::From(from), bandwidth))
+        } else if bandwidth.members.contains(&to) {
+            Some((Bottleneck::To(to), bandwidth))
+        } else {
+            None
+        }
+    }
+
+    /// Returns the size limit of a chunk. On a thin link a chunk takes about 12 ms, so that connections take turns.
+    pub(super) fn chunk_bytes(&self, link: Link) -> usize {
+        match self.bottleneck(link) {
+            Some((_, bandwidth)) => {
+                SEGMENT_BYTES.saturating_mul(bandwidth.mbit.get() as usize).min(CHUNK_BYTES)
+            }
+            None => CHUNK_BYTES,
+        }
+    }
+
+    /// Queues a chunk of `bytes` behind those of all connections that share its bottleneck.
+    pub(super) fn send(&mut self, link: Link, bytes: usize, now: Instant) -> Transit {
+        let mut transit = Transit { link, sent: now, departs: now, tail: Duration::ZERO };
+        if let Some((bottleneck, bandwidth)) = self.bottleneck(link) {
+            let starts = self.busy_until.get(&bottleneck).map_or(now, |until| now.max(*until));
+            transit.departs = starts + bandwidth.time_for(bytes);
+            self.busy_until.insert(bottleneck, transit.departs);
+            if starts > now {
+                self.count(State::Queued);
+            }
+        }
+        if let Some(random) = &mut self.heavy_tail {
+            transit.tail = TAIL_MIN.div_f64(random.random::<f64>().max(TAIL_MIN.div_duration_f64(TAIL_MAX)));
+        }
+        transit
+    }
+
+    pub(super) fn is_held(&self, transit: &Transit) -> bool {
+        self.held.get(&transit.link).is_some_and(|since| transit.sent >= *since)
+    }
+
+    /// Returns when a chunk arrives, or `None` if the conditions must change first.
+    pub(super) fn arrival(&self, transit: &Transit) -> Option<Instant> {
+        if self.blocked.contains(&transit.link) || self.is_held(transit) {
+            return None;
+        }
+        // A long delay ends with its fault, because it would otherwise count as a slow recovery.
+        let tail = if self.heavy_tail.is_some() { transit.tail } else { Duration::ZERO };
+        Some(transit.departs + self.delay + tail)
+    }
+
+    /// Counts the states that a chunk has been through.
+    pub(super) fn count_arrival(&mut self, transit: &Transit, was_held: bool, now: Instant) {
+        let tail = transit.tail.min(now - transit.sent);
+        if tail >= Duration::from_secs(1) {
+            self.count(State::DelayedOneSecond);
+        }
+        if tail >= Duration::from_secs(5) {
+            self.count(State::DelayedFiveSeconds);
+        }
+        if was_held {
+            self.count(State::Released);
+            if self.held.contains_key(&transit.link) {
+                self.count(State::ReleasedInStage);
+            }
+        }
+    }
+
+    fn count(&mut self, state: State) {
+        *self.reached.entry(state).or_default() += 1;
+    }
+}
