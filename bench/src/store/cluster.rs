@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use drill::nemesis::on_slow_disk;
 use serde::{Deserialize, Serialize};
 
 use super::delay::Proxies;
@@ -152,7 +153,7 @@ impl Cluster {
 
     fn command(&self) -> Command {
         let mut command = match self.impairment {
-            Some(Impairment::SlowDisk(delay)) => with_slow_disk(&self.binary, delay),
+            Some(Impairment::SlowDisk(delay)) => on_slow_disk(&self.binary, delay),
             _ => Command::new(&self.binary),
         };
         match self.system {
@@ -162,18 +163,6 @@ impl Cluster {
         command.args(&self.flags);
         command
     }
-}
-
-/// Returns a command that runs `binary` with each fsync delayed.
-fn with_slow_disk(binary: &Path, delay: Duration) -> Command {
-    let mut command = Command::new("strace");
-    // With -D the child process is `binary` itself, and the tracer exits when it does.
-    command.args(["-D", "-f", "-qq", "--seccomp-bpf", "-o", "/dev/null", "--signal=none"]);
-    // strace stops a new thread at every system call until its first traced one, so also trace the calls with which
-    // the threads of glibc and Go start.
-    command.arg("--trace=fsync,fdatasync,set_robust_list,sigaltstack");
-    command.arg(format!("--inject=fsync,fdatasync:delay_exit={}", delay.as_micros())).arg(binary);
-    command
 }
 
 fn dir_bytes(dir: &Path) -> Result<u64> {
