@@ -2,15 +2,16 @@
 //! specification, but these run the code that a member runs.
 //!
 //! Raft itself is openraft's, and is modeled by its rules from the paper. `history` explores bootstrap, lost data
-//! directories and replacement, and `lease` explores time, restarts and transfers. `fence` and `promises` explore
-//! fenced pods with and without a quorum, and `clones` copies of their worker. Each can be checked with one
-//! [`Rule`] left out, which must make it fail.
+//! directories and replacement, `lease` explores time, restarts and transfers, and `reads` explores late answers to a
+//! deposed leader. `fence` and `promises` explore fenced pods with and without a quorum, and `clones` copies of their
+//! worker. Each can be checked with one [`Rule`] left out, which must make it fail.
 
 mod clones;
 mod fence;
 mod history;
 mod lease;
 mod promises;
+mod reads;
 
 use std::fmt::{self, Display, Formatter};
 use std::hash::Hash;
@@ -29,6 +30,12 @@ pub enum Rule {
     UnanimousFounding,
     /// A founder's vote is not repeated within a term.
     FreshFoundingTerm,
+    /// A read does not join a round of heartbeats that began before it.
+    ReadBeginsRound,
+    /// An answer counts for the round of its own heartbeat, and for no later one.
+    AnswerCountsForItsRound,
+    /// A member that has voted in a later term agrees to no heartbeat of an earlier one.
+    VoteEndsAgreement,
     /// A vote waits until the voter's promises have run out.
     VoteWaits,
     /// A member promises nothing to a leader once it has decided on a later vote.
@@ -115,6 +122,9 @@ impl Rule {
     /// The rules that [`check_history`] depends on.
     pub const HISTORY: [Rule; 4] =
         [Rule::AddressedVotes, Rule::AddressedAppends, Rule::UnanimousFounding, Rule::FreshFoundingTerm];
+    /// The rules that [`check_reads`] depends on.
+    pub const READS: [Rule; 3] =
+        [Rule::ReadBeginsRound, Rule::AnswerCountsForItsRound, Rule::VoteEndsAgreement];
     /// The rules that [`check_lease`] depends on.
     pub const LEASE: [Rule; 8] = [
         Rule::VoteWaits,
@@ -211,6 +221,11 @@ impl Display for Outcome {
 /// Checks that committed entries are never lost and that a term has one leader.
 pub fn check_history(bounds: Bounds) -> Outcome {
     search(history::History(bounds), bounds)
+}
+
+/// Checks that a deposed leader serves no stale read. There is one more read than `bounds` has terms.
+pub fn check_reads(bounds: Bounds) -> Outcome {
+    search(reads::Reads(bounds), bounds)
 }
 
 /// Checks that two members never hold the leader lease at once.

@@ -2,35 +2,43 @@
 
 use std::io::Write;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use model::{Bounds, check_clones, check_fence, check_history, check_lease, check_promises};
+use model::{
+    Bounds, Outcome, check_clones, check_fence, check_history, check_lease, check_promises, check_reads,
+};
+
+type Search = fn(Bounds) -> Outcome;
 
 fn main() -> ExitCode {
     let numbers: Result<Vec<u8>, _> = std::env::args().skip(1).map(|argument| argument.parse()).collect();
     let Ok([voters @ (3 | 5), terms, faults, minutes @ ..]) = numbers.as_deref() else {
-        eprintln!(
-            "usage: model VOTERS TERMS FAULTS [MINUTES]\nVOTERS is 3 or 5. Each model gets a fifth of MINUTES."
-        );
+        eprintln!("usage: model VOTERS TERMS FAULTS [MINUTES]\nVOTERS is 3 or 5. The models share MINUTES.");
         return ExitCode::from(2);
     };
-    let time = minutes.first().map(|minutes| Duration::from_secs(u64::from(*minutes) * 12));
-    let bounds =
-        Bounds { voters: (*voters).into(), terms: (*terms).into(), faults: *faults, without: None, time };
-    // No consensus survives the loss of a majority's data.
-    let history = check_history(Bounds { faults: bounds.faults.min(voters / 2), ..bounds });
-    let lease = check_lease(bounds);
-    let fence = check_fence(bounds);
-    let promises = check_promises(bounds);
-    // Each further fault multiplies the states of this model by about seven.
-    let clones = check_clones(Bounds { faults: bounds.faults.min(1), ..bounds });
-    let _ = writeln!(
-        std::io::stdout(),
-        "{voters} voters, {terms} terms\nhistory: {history}\nlease: {lease}\nfence: {fence}\npromises: {promises}\nclones: {clones}"
-    );
-    if [history, lease, fence, promises, clones].iter().any(|outcome| outcome.violation.is_some()) {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
+    let searches: [(&str, Search, u8); 6] = [
+        ("reads", check_reads, 0),
+        ("fence", check_fence, *faults),
+        ("promises", check_promises, *faults),
+        // Each further fault multiplies the states of this model by about seven.
+        ("clones", check_clones, 1.min(*faults)),
+        // No consensus survives the loss of a majority's data.
+        ("history", check_history, (voters / 2).min(*faults)),
+        ("lease", check_lease, *faults),
+    ];
+    let end = minutes.first().map(|minutes| Instant::now() + Duration::from_mins((*minutes).into()));
+    let _ = writeln!(std::io::stdout(), "{voters} voters, {terms} terms");
+    let mut code = ExitCode::SUCCESS;
+    for (done, (name, search, faults)) in searches.into_iter().enumerate() {
+        // A search that ends early leaves its time to the remaining ones.
+        let started = Instant::now();
+        let time = end.map(|end| end.saturating_duration_since(started) / (searches.len() - done) as u32);
+        let outcome =
+            search(Bounds { voters: (*voters).into(), terms: (*terms).into(), faults, without: None, time });
+        let _ = writeln!(std::io::stdout(), "{name}: {outcome}, in {} s", started.elapsed().as_secs());
+        if outcome.violation.is_some() {
+            code = ExitCode::FAILURE;
+        }
     }
+    code
 }

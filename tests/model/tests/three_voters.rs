@@ -1,6 +1,8 @@
 //! Checks the models exhaustively for three voters, and that each rule is needed.
 
-use model::{Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_promises};
+use model::{
+    Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_promises, check_reads,
+};
 
 /// Some rules matter only after two faults. `make acceptance` does the whole search with that many, which takes minutes.
 fn check(search: fn(Bounds) -> Outcome, bounds: Bounds, rules: &[Rule]) {
@@ -19,6 +21,11 @@ fn history_is_kept_only_with_every_rule() {
         Bounds { voters: 3, terms: 3, faults: 1, without: None, time: None },
         &Rule::HISTORY,
     );
+}
+
+#[test]
+fn reads_are_current_only_with_every_rule() {
+    check(check_reads, Bounds { voters: 3, terms: 2, faults: 0, without: None, time: None }, &Rule::READS);
 }
 
 #[test]
