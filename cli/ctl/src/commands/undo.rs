@@ -18,6 +18,7 @@ mod scope;
 mod select;
 mod step;
 mod survey;
+mod tracking;
 mod volumes;
 
 use std::process::ExitCode;

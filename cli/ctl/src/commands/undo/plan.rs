@@ -14,7 +14,7 @@ use super::change::Key;
 use super::replay::{Timeline, Timelines, all_owners};
 use super::restorable::{self, is_irreplaceable, is_present, is_terminating, owners};
 use super::step::{Action, Skip, Step, Steps, is_planned};
-use super::volumes;
+use super::{tracking, volumes};
 use crate::api::text;
 
 /// Owners nest less deeply than this, unless their references form a cycle.
@@ -179,6 +179,12 @@ fn prevent_cascades(timelines: &Timelines, steps: &mut Steps) {
         let mut supports = Vec::from(key.parents());
         for uid in all_owners(&timelines.owners, object::uid(&timelines.objects[&key].live)) {
             supports.extend(by_uid.get(uid).copied().cloned());
+        }
+        if key.is_claim() {
+            let claim = &timelines.objects[&key].live;
+            supports.extend(
+                steps.values().filter(|step| tracking::may_finalize(&step.live, claim)).map(Step::key),
+            );
         }
         for support in supports {
             if is_removed(steps, &support) {

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::change::{Change, Effect, Key};
 use super::restorable::{self, intent, is_derived, is_irreplaceable, is_present, owner_uids};
 use super::scope::{Authors, Scope};
+use super::tracking;
 use super::volumes::{self, VolumeHistory};
 use crate::api::fields;
 
@@ -171,6 +172,29 @@ impl<'a> Replay<'a> {
         self.timelines.deleted.insert(object::uid(object).to_owned(), owner_uids(object));
     }
 
+    /// Counts `deletion` as undone. The custom resources that have caused it count as owners, so they wait for the object.
+    fn include_with_trackers(&mut self, deletion: &Change) {
+        let mut owners = owner_uids(&deletion.before);
+        owners.extend(self.trackers(deletion));
+        self.timelines.deleted.insert(object::uid(&deletion.before).to_owned(), owners);
+    }
+
+    /// Returns the UIDs of the custom resources whose undone change has led to `deletion` without an owner reference.
+    fn trackers(&self, deletion: &Change) -> Vec<String> {
+        let mut uids = Vec::new();
+        if !is_irreplaceable(&deletion.before) {
+            return uids;
+        }
+        for key in &self.claim_managers {
+            if let Some(Timeline { old: Some(old), live, .. }) = self.timelines.objects.get(key)
+                && tracking::is_consequence(deletion, old, live)
+            {
+                uids.push(object::uid(old).to_owned());
+            }
+        }
+        uids
+    }
+
     pub(super) fn apply(&mut self, change: Change) {
         let effect = change.effect();
         let version = if change.before.is_null() { &change.after } else { &change.before };
@@ -203,7 +227,7 @@ impl<'a> Replay<'a> {
             // The claim was terminating already, and only the pods that the mistake removed had kept it.
             let mut old = change.before.clone();
             object::set_deletion_timestamp(&mut old, None);
-            self.include_deletion(&old);
+            self.include_with_trackers(&change);
             timeline.old = Some(old);
             timeline.has_mistake = true;
         }
@@ -302,7 +326,7 @@ impl<'a> Replay<'a> {
         }
         if effect == Effect::Deleted && timeline.old.as_ref().is_some_and(is_present) {
             self.deleted.insert(change.key.clone());
-            self.include_deletion(&change.before);
+            self.include_with_trackers(change);
         }
         if restorable::may_own_data(&change.before) {
             self.claim_managers.insert(change.key.clone());
@@ -342,6 +366,7 @@ impl<'a> Replay<'a> {
         (has_lost_owner && is_cleanup)
             || change.key.parents().iter().any(|parent| self.deleted.contains(parent))
             || self.is_dropped_claim(change)
+            || !self.trackers(change).is_empty()
     }
 
     /// Returns whether a deleted claim belonged to a StatefulSet or a custom resource before a change that is undone,
@@ -349,6 +374,9 @@ impl<'a> Replay<'a> {
     fn is_dropped_claim(&self, change: &Change) -> bool {
         if !change.key.is_claim() {
             return false;
+        }
+        if !self.trackers(change).is_empty() {
+            return true;
         }
         let claim = &change.before;
         self.claim_managers.iter().any(|key| {

@@ -74,9 +74,14 @@ pub(in crate::commands) fn is_irreplaceable(object: &Value) -> bool {
 /// Returns whether claims or Secrets commonly go with an object of this kind: a namespace, a StatefulSet, a CRD or a
 /// custom resource.
 pub(in crate::commands) fn may_own_data(object: &Value) -> bool {
+    is_custom(object)
+        || matches!(object::kind(object), "Namespace" | "StatefulSet" | "CustomResourceDefinition")
+}
+
+/// Returns whether an object is of an API group that Kubernetes does not reserve for itself.
+pub(super) fn is_custom(object: &Value) -> bool {
     let (group, _) = object::api_version(object).split_once('/').unwrap_or_default();
-    let is_custom = group.contains('.') && !group.ends_with(".k8s.io");
-    is_custom || matches!(object::kind(object), "Namespace" | "StatefulSet" | "CustomResourceDefinition")
+    group.contains('.') && !group.ends_with(".k8s.io")
 }
 
 /// Returns whether this is the ServiceAccount that a controller creates whenever a namespace lacks it. An undo cannot

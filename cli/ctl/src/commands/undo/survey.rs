@@ -11,7 +11,7 @@ use super::change::{CLAIMS, Key, SECRETS};
 use super::plan::Facts;
 use super::replay::Timelines;
 use super::restorable::{self, is_irreplaceable, is_terminating, may_own_data};
-use super::volumes;
+use super::{tracking, volumes};
 use crate::api::{Api, JSON, MERGE_PATCH, text, with_query};
 use crate::error::{found, status};
 use crate::feed;
@@ -114,6 +114,7 @@ async fn usable_volume(access: &mut Access<'_>, name: &str) -> Result<Option<Val
 pub(super) async fn add_doomed(session: &Session, timelines: &mut Timelines, revision: u64) -> Result<()> {
     let mut namespaces = BTreeSet::new();
     let mut terminating_namespaces = BTreeSet::new();
+    let mut finalizing = Vec::new();
     for (key, timeline) in &timelines.objects {
         let Some(old) = &timeline.old else { continue };
         let is_going = is_terminating(&timeline.live);
@@ -124,6 +125,8 @@ pub(super) async fn add_doomed(session: &Session, timelines: &mut Timelines, rev
             namespaces.insert(reach(key).to_owned());
             if key.is_namespace() && is_going {
                 terminating_namespaces.insert(key.name.clone());
+            } else if is_going {
+                finalizing.push(timeline.live.clone());
             }
         }
     }
@@ -137,7 +140,8 @@ pub(super) async fn add_doomed(session: &Session, timelines: &mut Timelines, rev
                 read_owners(session, &live, revision, &mut owners).await?;
                 timelines.propagate_deletion(object::uid(&live), &owners);
                 let is_doomed = timelines.deleted.contains_key(object::uid(&live))
-                    || terminating_namespaces.contains(object::namespace(&live));
+                    || terminating_namespaces.contains(object::namespace(&live))
+                    || finalizing.iter().any(|resource| tracking::may_finalize(resource, &live));
                 if is_doomed {
                     timelines.doom(Key::of(&Target::of(resource, &live)), live);
                 }

@@ -176,3 +176,52 @@ fn generated_secret_returns_with_its_latest_password_unless_it_was_temporary() {
     assert_eq!(plan.steps[0].old, second);
     assert!(undo_ann(&[("ann", ABSENT, &first), ("ann", &first, ABSENT)], &Volumes::new()).steps.is_empty());
 }
+
+const OPERATOR: &str = "system:serviceaccount:shop:operator";
+
+/// Returns a custom resource with a finalizer, before and after the request to delete it.
+fn finalized_database() -> (Value, Value) {
+    let mut database = core("Database", "orders", json!({}));
+    database["apiVersion"] = "example.com/v1".into();
+    database["metadata"]["finalizers"] = json!(["example.com/clean-up"]);
+    let mut terminating = database.clone();
+    terminating["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+    (database, terminating)
+}
+
+fn labeled(kind: &str, name: &str, database: &str) -> Value {
+    let mut object = core(kind, name, json!({"volumeName": "disk"}));
+    object["metadata"]["labels"] = json!({"database": database});
+    object
+}
+
+#[test]
+fn data_that_an_operator_deletes_without_owner_references_returns_first() {
+    let (database, terminating) = finalized_database();
+    let changes = [
+        ("ann", &database, &terminating),
+        (OPERATOR, &labeled("PersistentVolumeClaim", "data", "orders"), ABSENT),
+        (OPERATOR, &core("Secret", "root.orders", Value::Null), ABSENT),
+        (OPERATOR, &labeled("Secret", "preorders", "ledger"), ABSENT),
+        (OPERATOR, &terminating, ABSENT),
+        (OPERATOR, &labeled("Secret", "late", "orders"), ABSENT),
+        (OPERATOR, &labeled("Secret", "orders-2", "orders-2"), ABSENT),
+        ("bob", &labeled("Secret", "revoked", "orders"), ABSENT),
+    ];
+    let plan = undo_ann(&changes, &Volumes::from([("disk".to_owned(), Value::Null)]));
+    assert_eq!(lines(&plan.steps), ["Create data", "Create late", "Create root.orders", "Create orders"]);
+    assert_eq!(plan.losses().count(), 1);
+
+    let without_access = undo_ann(&changes, &Volumes::new());
+    assert_eq!(lines(&without_access.skipped), ["Create orders", "Create data"]);
+}
+
+#[test]
+fn new_custom_resource_stays_if_its_finalizer_may_delete_a_claim() {
+    let (database, _) = finalized_database();
+    for (label, skipped) in [("orders", 1), ("ledger", 0)] {
+        let claim = labeled("PersistentVolumeClaim", "data", label);
+        let plan = undo_ann(&[("ann", ABSENT, &database), (OPERATOR, ABSENT, &claim)], &Volumes::new());
+        assert_eq!(plan.skipped.len(), skipped, "{label}");
+    }
+}
