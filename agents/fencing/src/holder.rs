@@ -133,7 +133,8 @@ impl Tenure {
     pub fn right(&self, holder: Option<&Holder>, is_armed: bool, now: Duration) -> Right {
         let needs_proof = is_armed && self.has_lapsed(now);
         let Some(holder) = holder else {
-            return if needs_proof { Right::Wait } else { Right::Renew };
+            // Deleting the Lease does not end the permits of the copy to which this one has yielded.
+            return if needs_proof || self.has_yielded { Right::Wait } else { Right::Renew };
         };
         if self.claim.covers(holder) {
             return if needs_proof { Right::Resume } else { Right::Renew };
@@ -310,6 +311,16 @@ mod tests {
             tenure.start_round(stamp);
             assert!(master.promise(TIMING, tenure.claim(), NOW));
         }
+    }
+
+    #[test]
+    fn deleted_lease_is_created_again_by_its_holder_and_not_by_a_waiting_clone() {
+        let (mut original, mut clone) = (Tenure::default(), Tenure::default());
+        assert_eq!(original.right(None, false, NOW), Right::Renew);
+        renew(&mut original, None, 1);
+        clone.give_up();
+        assert_eq!(original.right(None, false, NOW), Right::Renew);
+        assert_eq!(clone.right(None, false, NOW), Right::Wait);
     }
 
     #[test]
