@@ -55,7 +55,11 @@ pub(crate) fn all() -> impl Iterator<Item = Pid> {
 /// Sends SIGSTOP and waits until every thread has stopped. On a loaded host some keep running briefly.
 pub(crate) async fn pause(pid: Pid) -> Result<()> {
     signal(pid, Signal::SIGSTOP)?;
-    ensure!(wait_until(EFFECT_WAIT, async || is_in_state(pid, &['T'])).await, "process {pid} did not pause");
+    // A thread that strace traces for a disk fault stops in the state `t`.
+    ensure!(
+        wait_until(EFFECT_WAIT, async || is_in_state(pid, &['T', 't'])).await,
+        "process {pid} did not pause"
+    );
     Ok(())
 }
 
