@@ -1,7 +1,7 @@
 //! The production peer transport: gRPC over mutual TLS. The etcd counterpart is `rafthttp`.
 //!
 //! There is one HTTP/2 connection to each peer for each [`store_env::Lane`], so that a heartbeat never waits behind
-//! entries. [`send_window`] keeps entries from filling the queues of the network, which the lanes share.
+//! entries.
 //!
 //! Both ends authenticate. Masters use a certificate from the peer CA whose only name is the [`peer_name`] of
 //! their member ID; see [`PeerAuth`] for the alternatives. A call whose claimed sender differs from its
@@ -15,8 +15,6 @@ mod client;
 mod connection;
 mod listener;
 mod message;
-mod paced_stream;
-mod send_window;
 mod tls;
 mod traffic;
 

@@ -20,7 +20,6 @@ use tonic::Status;
 use transport::Stream;
 
 use crate::transport::grpc::message::{Call, PATH, ReceiveError, Reply, framed, received};
-use crate::transport::grpc::paced_stream::PacedStream;
 use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth, host_name, peer_name, server_name};
 
 /// Timeout of the TCP handshake, which takes one round trip. A new attempt is as quick as a retransmitted SYN.
@@ -85,7 +84,6 @@ impl Connection {
         stream.set_nodelay(true).map_err(|error| failed(&error))?;
         // Only the kernel can tell a thin link from a dead one, because it sees every acknowledged packet.
         SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_TIMEOUT)).map_err(|error| failed(&error))?;
-        let stream = PacedStream::new(stream);
         let secure = async {
             let (tls, name) = match auth {
                 PeerAuth::Plain => return Ok(Box::new(stream) as Stream),
