@@ -9,6 +9,7 @@ use store_env::Env;
 use crate::leadership::status::Leadership;
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::membership::change::MembershipChanger;
+use crate::membership::clones::CloneDetector;
 use crate::read::confirmation::Confirmer;
 use crate::read::linearizable::ReadBarrier;
 use crate::state::ReplicaState;
@@ -22,8 +23,6 @@ use crate::write::stall::StallMonitor;
 /// service and the background tasks.
 pub(crate) struct Components<E: Env> {
     pub(crate) state: Arc<ReplicaState<E>>,
-    /// The random ID of this run of the member.
-    pub(crate) boot: u64,
     pub(crate) proposer: Arc<Proposer<E>>,
     pub(crate) batcher: Arc<Batcher<E>>,
     pub(crate) forwarded: Arc<ForwardedWrites>,
@@ -32,6 +31,7 @@ pub(crate) struct Components<E: Env> {
     pub(crate) stalls: StallMonitor<E>,
     pub(crate) leadership: Arc<Leadership<E>>,
     pub(crate) changer: Arc<MembershipChanger<E>>,
+    pub(crate) clones: CloneDetector<E>,
     pub(crate) leases: LeaseKeeper<E>,
     pub(crate) disks: DiskMonitor<E>,
     pub(crate) failures: FailureCounters,

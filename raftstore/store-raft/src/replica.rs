@@ -25,7 +25,8 @@ use crate::local_store::LocalStore;
 use crate::maintenance::disk_health::DiskMonitor;
 use crate::maintenance::{corruption_check, history_archive, main_loop, scrub};
 use crate::membership::change::MembershipChanger;
-use crate::membership::{clones, feature_negotiation};
+use crate::membership::clones::{CloneDetector, Standing};
+use crate::membership::feature_negotiation;
 use crate::read::confirmation::{self, Confirmer};
 use crate::read::linearizable::{ReadBarrier, ReadRequests};
 use crate::state::ReplicaState;
@@ -115,7 +116,7 @@ impl<E: Env> Replica<E> {
         let replica = Replica { components, tasks: Mutex::default() };
         // openraft has published the membership once it answers.
         state.raft.with_raft_state(|_| ()).await.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
-        if !is_empty && let Some(reason) = clones::check(&state, boot).await {
+        if !is_empty && let Standing::Copy(reason) = replica.components.clones.check(1).await {
             replica.shutdown().await;
             return Err(StartError::Cloned(reason));
         }
@@ -235,7 +236,7 @@ fn assemble<E: Env>(
         reads,
         confirmer,
         stalls: StallMonitor::new(state.clone()),
-        boot,
+        clones: CloneDetector::new(leadership.clone(), boot),
         leadership,
     };
     (Arc::new(components), (requests, confirmations))
@@ -263,7 +264,7 @@ fn spawn_tasks<E: Env>(
         spawn(components, |c| async move { expiry::run(&c.leadership, &c.proposer).await }),
         spawn(components, |c| async move { c.confirmer.run(confirmations).await }),
         spawn(components, |c| async move { c.stalls.run(&c.failures.proposals).await }),
-        spawn(components, |c| async move { clones::run(&c.leadership, c.boot).await }),
+        spawn(components, |c| async move { c.clones.run().await }),
     ]
 }
 

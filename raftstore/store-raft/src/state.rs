@@ -14,10 +14,11 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use store_api::{LogIndex, Member, MemberId, Term};
 use store_election::Ballot;
-use store_env::{Env, PeerMethod, PeerNet};
+use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
 use tokio::sync::oneshot;
 
 use crate::config::ReplicaConfig;
+use crate::deadline::unless;
 use crate::election::Election;
 use crate::encoding::raft_types::{Config, StoredMembership};
 use crate::encoding::raft_values::{log_index, voter_sets};
@@ -212,6 +213,16 @@ impl<E: Env> ReplicaState<E> {
                 .map(|(id, at)| (MemberId(*id), at.as_ref().map_or(LogIndex(0), |at| log_index(at.index))))
                 .collect(),
         }
+    }
+
+    /// Awaits a `call` to `leader`, which times out early once that has a successor. A frozen leader never answers.
+    pub(crate) async fn while_leading(
+        &self,
+        leader: &Leader,
+        call: impl Future<Output = Result<Bytes, PeerCallError>> + Send + Unpin,
+    ) -> Result<Bytes, PeerCallError> {
+        let has_successor = || self.leader_ballot().is_some_and(|now| now.term > leader.term);
+        unless::<E, _>(has_successor, call).await.unwrap_or(Err(PeerCallError::Timeout))
     }
 
     /// Sends `request` concurrently to all `targets` except this member, and returns the replies that arrive

@@ -2,6 +2,7 @@
 //! timeout never hold the leader lease at once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +16,8 @@ const WAIT: Duration = Duration::from_secs(1);
 
 /// One run of a member.
 struct Run {
-    starting: oneshot::Receiver<StoreHandle>,
+    starting: oneshot::Receiver<Arc<Replica<SimEnv>>>,
+    replica: Option<Arc<Replica<SimEnv>>>,
     store: Option<StoreHandle>,
 }
 
@@ -72,11 +74,11 @@ impl Cluster {
             TimeoutOverride::from_millis(self.overrides.get(&id).copied(), None).expect("a valid timeout");
         let (started, starting) = oneshot::channel();
         drop(self.world.start(id, move |env| async move {
-            let replica = Replica::start(env, config).await.expect("the replica starts");
-            started.send(replica.handle()).ok();
+            let replica = Arc::new(Replica::start(env, config).await.expect("the replica starts"));
+            started.send(replica.clone()).ok();
             replica.stopped().await;
         }));
-        self.runs.insert(id, Run { starting, store: None });
+        self.runs.insert(id, Run { starting, replica: None, store: None });
     }
 
     fn restart(&mut self, id: MemberId, crash_kind: Crash) {
@@ -98,8 +100,9 @@ impl Cluster {
     fn poll(&mut self) {
         for id in self.world.members() {
             let run = self.runs.get_mut(&id).expect("every member was started");
-            if let Ok(store) = run.starting.try_recv() {
-                run.store = Some(store);
+            if let Ok(replica) = run.starting.try_recv() {
+                run.store = Some(replica.handle());
+                run.replica = Some(replica);
             }
         }
         let leases = self.stores().filter_map(|store| store.leader_lease());
@@ -288,6 +291,19 @@ fn only_the_follower_behind_a_thin_link_is_stalled() {
         );
         cluster.observe(10 * WAIT).await;
         assert!(cluster.propose(thin, put(0)).await && cluster.status(thin).write_stall.is_none());
+    });
+}
+
+#[test]
+fn store_lease_is_renewed_although_its_leader_has_frozen() {
+    with_leader(async |cluster, leader| {
+        let (follower, id) = (cluster.others(leader)[0], StoreLeaseId(1));
+        assert!(cluster.propose(follower, Command::LeaseGrant { id, ttl_seconds: 2 }).await);
+        cluster.world.pause(leader);
+        let replica = cluster.runs[&follower].replica.clone().expect("the member has started");
+        let renewal =
+            cluster.world.start(follower, move |_| async move { replica.keep_alive(id, 7 * WAIT).await });
+        assert_eq!(renewal.await.ok(), Some(Ok(2)));
     });
 }
 

@@ -31,7 +31,7 @@ pub(crate) async fn run<E: Env>(leadership: &Leadership<E>, proposer: &Proposer<
             return;
         }
         storage.hub.progress();
-        snapshot_if_due(state, &mut last_snapshot).await;
+        snapshot_if_due(leadership, &mut last_snapshot).await;
         disks.check_free_space().await;
 
         let now = state.env.now();

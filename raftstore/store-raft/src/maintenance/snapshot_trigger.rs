@@ -7,8 +7,8 @@ use store_env::Env;
 
 use crate::encoding::raft_types::RaftLogId;
 use crate::encoding::raft_values::log_index;
+use crate::leadership::status::Leadership;
 use crate::maintenance::corruption_check;
-use crate::state::ReplicaState;
 
 /// The latest snapshot at the previous check, and the number of proposals applied when it appeared.
 #[derive(Default)]
@@ -18,7 +18,8 @@ pub(crate) struct LastSnapshot {
 }
 
 /// Starts a snapshot if one was requested or the log has grown enough.
-pub(crate) async fn snapshot_if_due<E: Env>(state: &ReplicaState<E>, last: &mut LastSnapshot) {
+pub(crate) async fn snapshot_if_due<E: Env>(leadership: &Leadership<E>, last: &mut LastSnapshot) {
+    let state = &*leadership.state;
     let current = state.storage.latest_snapshot.get();
     let log_id = current.as_ref().and_then(|file| file.meta.last_log_id);
     let proposals = state.storage.progress.proposals_applied();
@@ -35,7 +36,14 @@ pub(crate) async fn snapshot_if_due<E: Env>(state: &ReplicaState<E>, last: &mut 
     // Replay time depends on the number of writes, and one entry can hold many.
     let writes = entries.max(proposals - last.proposals);
     let (config, stored) = (&state.config.snapshots, state.storage.reader.stored_bytes());
-    if !requested && !config.is_due(growth, writes, size) && !config.is_worthwhile(growth, stored) {
+    // A snapshot would purge the entries that a follower needs after the previous one, and it would start over. The
+    // log may grow to twice its usual size for that follower.
+    let is_due = if has_follower_catching_up(leadership) {
+        config.is_due(growth / 2, 0, size)
+    } else {
+        config.is_due(growth, writes, size)
+    };
+    if !requested && !is_due && !config.is_worthwhile(growth, stored) {
         return;
     }
     if corruption_check::is_disputed(state).await {
@@ -46,4 +54,11 @@ pub(crate) async fn snapshot_if_due<E: Env>(state: &ReplicaState<E>, last: &mut 
     if let Err(fatal) = state.raft.trigger().snapshot().await {
         tracing::debug!(%fatal, "failed to trigger snapshot");
     }
+}
+
+/// Returns whether this member leads a reachable follower that has not reached the latest snapshot.
+fn has_follower_catching_up<E: Env>(leadership: &Leadership<E>) -> bool {
+    let (state, live) = (&leadership.state, leadership.live());
+    let snapshot = state.storage.latest_snapshot.index();
+    state.replication().matched.iter().any(|(id, matched)| live.contains(id) && *matched < snapshot)
 }

@@ -1,69 +1,171 @@
 //! Detection of a member that runs twice, as after its virtual machine was cloned.
 //!
 //! Two copies could vote differently in one term. The member is therefore the process that its peers reach at its
-//! address. Each process asks the peers who that is: before it does anything else, and again while it has no leader.
-//! If it is another process, this one stops for good. The other process has answered after this one locked its data
-//! directory, so it cannot be an earlier run on the same directory.
+//! address. Each process asks the peers who that is: before it does anything else, and again once it has been without
+//! a leader. If it is another process, this one stops for good. The other process has answered after this one locked
+//! its data directory, so it cannot be an earlier run on the same directory.
+//!
+//! Two copies with the same address take it from each other. A peer therefore remembers which processes have lost the
+//! address, and does not recognize them again: they have missed what the other copy has acknowledged.
 
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use store_api::MemberId;
-use store_env::{Env, PeerMethod, PeerNet};
+use store_env::{BootInstant, Env, PeerMethod, PeerNet};
 
 use crate::encoding::rpc;
 use crate::leadership::status::Leadership;
-use crate::state::ReplicaState;
 use crate::storage::data_dir;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of earlier processes of each member that a peer remembers.
+const DISPLACED_MAX: usize = 8;
 
-/// Returns the ID of the process that answers at the address of `member`. That of this process is `boot`.
-pub(crate) async fn identify<E: Env>(state: &ReplicaState<E>, boot: u64, member: MemberId) -> Option<u64> {
-    if member == state.config.member.id { Some(boot) } else { ask(state, member, member).await }
+/// The random ID that a process draws when it starts.
+type ProcessId = u64;
+
+/// The processes that have answered at one member's address.
+#[derive(Debug, Default)]
+struct Sightings {
+    /// The latest process, and when its answer arrived.
+    latest: Option<(ProcessId, BootInstant)>,
+    displaced: VecDeque<ProcessId>,
 }
 
-/// Asks `peer` for the ID of the process that it reaches as member `about`.
-async fn ask<E: Env>(state: &ReplicaState<E>, peer: MemberId, about: MemberId) -> Option<u64> {
-    let to = state.config.resolve_member(peer, &state.membership().get_node(&peer.0)?.member);
-    let timeout = state.scaled(state.config.timings.transfer_timeout);
-    let reply = state.env.net().call(&to, PeerMethod::Identify, rpc::encode(&about), timeout).await;
-    rpc::decode_reply(&reply.ok()?).ok()?
-}
-
-/// Stops the replica if a peer reaches another process than `boot` at this member's address. Returns the reason then.
-pub(crate) async fn check<E: Env>(state: &ReplicaState<E>, boot: u64) -> Option<String> {
-    let me = state.config.member.id;
-    let peers = state.members().into_iter().filter(|peer| *peer != me);
-    let mut answers: FuturesUnordered<_> = peers.map(|peer| ask(state, peer, me)).collect();
-    let reached = loop {
-        if let Some(reached) = answers.next().await? {
-            break reached;
+impl Sightings {
+    /// Records that `process` has answered at `now` to a request from `sent`. Returns the process that is the member.
+    fn record(&mut self, process: ProcessId, sent: BootInstant, now: BootInstant) -> ProcessId {
+        if let Some((latest, seen)) = self.latest {
+            if self.displaced.contains(&process) {
+                return latest;
+            }
+            // An answer to an earlier request may come from the predecessor of the latest process.
+            if process == latest || sent <= seen {
+                return process;
+            }
+            self.displaced.push_front(latest);
+            self.displaced.truncate(DISPLACED_MAX);
         }
-    };
-    if reached == boot {
-        return None;
+        self.latest = Some((process, now));
+        process
     }
-    let reason = format!(
-        "another process is running as member {}, so this data directory is a copy, as on a cloned virtual machine; \
-         to use this host, delete the directory and join it to the cluster under a name and an address of its own",
-        state.member_name(me)
-    );
-    // Without the marker, this outdated copy would take the member's place as soon as the original restarts.
-    if let Err(error) = data_dir::mark_cloned(&state.env, &reason).await {
-        tracing::error!(%error, "failed to write clone marker");
-    }
-    state.stop(&reason);
-    Some(reason)
 }
 
-/// Repeats [`check`] whenever this member has no leader, until the replica stops.
-pub(crate) async fn run<E: Env>(leadership: &Leadership<E>, boot: u64) {
-    let state = &*leadership.state;
-    while state.sleep_or_stop(CHECK_INTERVAL).await.is_continue() {
-        if leadership.is_leaderless() {
-            futures::future::select(Box::pin(check(state, boot)), state.stopping()).await;
+/// What the peers say about this process.
+pub(crate) enum Standing {
+    /// It is the member.
+    Recognized,
+    /// No peer has answered, or none reaches the member's address.
+    Unknown,
+    /// It is a copy, and has stopped with this message.
+    Copy(String),
+}
+
+/// Checks that this process is its member, and answers the checks of the peers.
+pub(crate) struct CloneDetector<E: Env> {
+    leadership: Arc<Leadership<E>>,
+    process: ProcessId,
+    sightings: Mutex<BTreeMap<MemberId, Sightings>>,
+}
+
+impl<E: Env> CloneDetector<E> {
+    pub(crate) fn new(leadership: Arc<Leadership<E>>, process: ProcessId) -> Self {
+        CloneDetector { leadership, process, sightings: Mutex::default() }
+    }
+
+    /// Returns the process that this one recognizes as `member`, or `None` if nothing answers at its address.
+    pub(crate) async fn identify(&self, member: MemberId) -> Option<ProcessId> {
+        let state = &self.leadership.state;
+        if member == state.config.member.id {
+            return Some(self.process);
         }
+        let sent = state.env.now();
+        let process = self.ask(member, member).await?;
+        let mut sightings = self.sightings.lock();
+        sightings.retain(|id, _| state.is_member(*id));
+        Some(sightings.entry(member).or_default().record(process, sent, state.env.now()))
+    }
+
+    /// Calls [`Self::identify`] on `peer`.
+    async fn ask(&self, peer: MemberId, about: MemberId) -> Option<ProcessId> {
+        let state = &self.leadership.state;
+        let to = state.config.resolve_member(peer, &state.membership().get_node(&peer.0)?.member);
+        let timeout = state.scaled(state.config.timings.transfer_timeout);
+        let reply = state.env.net().call(&to, PeerMethod::Identify, rpc::encode(&about), timeout).await;
+        rpc::decode_reply(&reply.ok()?).ok()?
+    }
+
+    /// Asks the peers, and stops the replica if one recognizes another process. Returns early once `enough` of them
+    /// have recognized this one.
+    pub(crate) async fn check(&self, enough: usize) -> Standing {
+        let state = &self.leadership.state;
+        let me = state.config.member.id;
+        let peers = state.members().into_iter().filter(|peer| *peer != me);
+        let mut answers: FuturesUnordered<_> = peers.map(|peer| self.ask(peer, me)).collect();
+        let mut recognitions = 0;
+        while recognitions < enough
+            && let Some(answer) = answers.next().await
+        {
+            match answer {
+                Some(process) if process == self.process => recognitions += 1,
+                Some(_) => return Standing::Copy(self.stop_copy().await),
+                None => {}
+            }
+        }
+        if recognitions > 0 { Standing::Recognized } else { Standing::Unknown }
+    }
+
+    async fn stop_copy(&self) -> String {
+        let state = &self.leadership.state;
+        let reason = format!(
+            "another process is running as member {}, so this data directory was copied, as with a cloned virtual \
+             machine; to use this host, delete the directory and join the cluster under a name and an address of its own",
+            state.member_name(state.config.member.id)
+        );
+        // Without the marker, this outdated copy would take the member's place as soon as the other one restarts.
+        if let Err(error) = data_dir::mark_cloned(&state.env, &reason).await {
+            tracing::error!(%error, "failed to write clone marker");
+        }
+        state.stop(&reason);
+        reason
+    }
+
+    /// Checks with all peers after the start and after each time without a leader, until the replica stops.
+    pub(crate) async fn run(&self) {
+        let (state, mut is_in_doubt) = (&self.leadership.state, true);
+        while state.sleep_or_stop(CHECK_INTERVAL).await.is_continue() {
+            if is_in_doubt || self.leadership.is_leaderless() {
+                let checked = select(Box::pin(self.check(usize::MAX)), state.stopping()).await;
+                is_in_doubt = matches!(checked, Either::Left((Standing::Unknown, _)));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the process that is recognized after each answer, given as `(process, sent, arrived)`.
+    fn recognized(answers: [(ProcessId, u64, u64); 3]) -> [ProcessId; 3] {
+        let mut sightings = Sightings::default();
+        answers.map(|(process, sent, now)| sightings.record(process, BootInstant(sent), BootInstant(now)))
+    }
+
+    #[test]
+    fn only_a_process_that_returns_after_another_is_a_copy() {
+        assert_eq!(recognized([(7, 1, 2), (8, 3, 4), (7, 5, 6)]), [7, 8, 8]);
+        assert_eq!(recognized([(7, 1, 2), (8, 3, 4), (9, 5, 6)]), [7, 8, 9], "restarts");
+        assert_eq!(
+            recognized([(8, 2, 3), (7, 1, 4), (8, 5, 6)]),
+            [8, 7, 8],
+            "a late answer from before a restart"
+        );
     }
 }

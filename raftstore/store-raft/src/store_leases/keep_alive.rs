@@ -1,10 +1,12 @@
 //! Store lease renewal (`LeaseKeepAlive`) and TTL queries (`LeaseTimeToLive`). Both are served by the leader
 //! lease holder; other members forward them.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
+use serde::de::DeserializeOwned;
 use store_api::{LeaseTtl, StoreLeaseId, Term, WriteError};
 use store_env::{Env, PeerMethod, PeerNet};
 use store_mvcc::StoreLease;
@@ -14,7 +16,7 @@ use crate::deadline::{Deadline, RETRY_DELAY};
 use crate::encoding::rpc::{self, Forward, KeepAliveReply, LeaseTtlReply, ReadIndexReply};
 use crate::leadership::status::Leadership;
 use crate::read::confirmation::Confirmer;
-use crate::state::ReplicaState;
+use crate::state::{Leader, ReplicaState};
 
 /// The result of looking up a store lease.
 enum Lookup {
@@ -41,12 +43,9 @@ impl<E: Env> LeaseKeeper<E> {
                 None => KeepAliveReply::NotLeader,
                 Some(leader) if leader.is_self => self.keep_alive_as_leader(id).await,
                 Some(leader) => {
-                    let body = rpc::encode(&Forward::KeepAlive(id));
-                    let call =
-                        self.state.env.net().call(&leader.member, PeerMethod::Forward, body, deadline.left());
                     // Renewal is idempotent, so retry after any error.
-                    call.await
-                        .and_then(|bytes| rpc::decode_reply(&bytes))
+                    self.forward(leader, Forward::KeepAlive(id), deadline)
+                        .await
                         .unwrap_or(KeepAliveReply::NotLeader)
                 }
             };
@@ -66,6 +65,19 @@ impl<E: Env> LeaseKeeper<E> {
                 return Err(WriteError::NoLeader { leader: leader.map(|leader| leader.member.id) });
             }
         }
+    }
+
+    /// Sends `request` to `leader`, and returns the reply if there is one.
+    async fn forward<A: DeserializeOwned>(
+        &self,
+        leader: &Leader,
+        request: Forward,
+        deadline: Deadline<E>,
+    ) -> Option<A> {
+        let body = rpc::encode(&request);
+        let call =
+            pin!(self.state.env.net().call(&leader.member, PeerMethod::Forward, body, deadline.left()));
+        rpc::decode_reply(&self.state.while_leading(leader, call).await.ok()?).ok()
     }
 
     /// Renews a store lease if this member holds the leader lease.
@@ -124,12 +136,10 @@ impl<E: Env> LeaseKeeper<E> {
             let reply = match &leader {
                 None => LeaseTtlReply::NotLeader,
                 Some(leader) if leader.is_self => self.lease_ttl_as_leader(id).await,
-                Some(leader) => {
-                    let body = rpc::encode(&Forward::LeaseTtl(id));
-                    let net = self.state.env.net();
-                    let call = net.call(&leader.member, PeerMethod::Forward, body, deadline.left());
-                    call.await.and_then(|bytes| rpc::decode_reply(&bytes)).unwrap_or(LeaseTtlReply::NotLeader)
-                }
+                Some(leader) => self
+                    .forward(leader, Forward::LeaseTtl(id), deadline)
+                    .await
+                    .unwrap_or(LeaseTtlReply::NotLeader),
             };
             match reply {
                 LeaseTtlReply::Alive { granted_ms, left_ms } => {

@@ -15,7 +15,7 @@ use store_probes::Mutant;
 pub(crate) struct Backlog(AtomicUsize);
 
 /// Takes a request out of the backlog when its call ends or is canceled.
-struct Unanswered<'a> {
+pub(crate) struct Unanswered<'a> {
     backlog: &'a Backlog,
     bytes: usize,
 }
@@ -27,6 +27,16 @@ impl Drop for Unanswered<'_> {
 }
 
 impl Backlog {
+    /// Counts a request of `bytes` until the result is dropped.
+    pub(crate) fn add(&self, bytes: usize) -> Unanswered<'_> {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+        Unanswered { backlog: self, bytes }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
     /// Makes a call that may take `timeout`, plus the time that it and the backlog need on the slowest supported link.
     pub(crate) async fn call(
         &self,
@@ -36,10 +46,9 @@ impl Backlog {
         body: Bytes,
         mut timeout: Duration,
     ) -> Result<Bytes, PeerCallError> {
-        let ahead = self.0.fetch_add(body.len(), Ordering::Relaxed);
-        let _unanswered = Unanswered { backlog: self, bytes: body.len() };
+        let _unanswered = self.add(body.len());
         if !Mutant::TimeoutIgnoresSize.is_active() {
-            timeout += transfer_time(ahead + body.len());
+            timeout += transfer_time(self.bytes());
         }
         net.call(to, method, body, timeout).await
     }

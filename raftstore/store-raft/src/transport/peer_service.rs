@@ -27,7 +27,6 @@ use crate::encoding::rpc::{
 };
 use crate::leadership::heartbeat;
 use crate::maintenance::{contradiction, corruption_check};
-use crate::membership::clones;
 use crate::storage::log_store::last_position;
 use crate::transport::grpc::ANONYMOUS;
 use crate::transport::snapshot_receiver::SnapshotReceiver;
@@ -102,9 +101,7 @@ impl<E: Env> PeerService for PeerHandler<E> {
                 Forward::LeaseTtl(id) => Ok(rpc::encode(&replica.leases.lease_ttl_as_leader(id).await)),
             },
             PeerMethod::ReadIndex => Ok(rpc::encode(&read_index(&replica, from).await)),
-            PeerMethod::Identify => Ok(rpc::encode(
-                &clones::identify(&replica.state, replica.boot, rpc::decode_call(&body)?).await,
-            )),
+            PeerMethod::Identify => Ok(rpc::encode(&replica.clones.identify(rpc::decode_call(&body)?).await)),
             PeerMethod::Stall => {
                 replica.stalls.record_notice(from, rpc::decode_call(&body)?);
                 Ok(rpc::encode(&()))

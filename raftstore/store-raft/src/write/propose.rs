@@ -16,7 +16,7 @@ use store_env::{Env, PeerCallError, PeerMethod};
 use store_probes::Mutant;
 use tracing::Instrument;
 
-use crate::deadline::{Deadline, RETRY_DELAY, unless};
+use crate::deadline::{Deadline, RETRY_DELAY};
 use crate::encoding::envelope::{ENVELOPE_LEVEL, Envelope, PROPOSAL_TARGET, ProposalId, STAMP_BYTES};
 use crate::encoding::raft_types::Proposal;
 use crate::encoding::rpc::{self, Forward, ForwardReply};
@@ -264,9 +264,8 @@ impl<E: Env> Proposer<E> {
         let body = rpc::encode(&Forward::Propose { proposal: proposal.bytes.clone(), timeout_ms });
         let call =
             self.backlog.call(self.state.env.net(), &leader.member, PeerMethod::Forward, body, timeout);
-        let has_successor = || self.state.leader_ballot().is_some_and(|now| now.term > leader.term);
         let call = std::pin::pin!(call);
-        let call = async { unless::<E, _>(has_successor, call).await.unwrap_or(Err(PeerCallError::Timeout)) };
+        let call = self.state.while_leading(&leader, call);
         match first_of(pending, call, deadline).await {
             First::Applied(result) => resolve(result),
             First::Stopped => self.stopped_attempt(),

@@ -53,6 +53,7 @@ mod store_soak;
 mod stress;
 mod succession;
 mod tenants;
+mod thin_link;
 mod undo;
 mod up_options;
 mod upgrade;
@@ -93,6 +94,7 @@ fn main() -> ExitCode {
         Group::new(power_loss::SCENARIOS),
         Group::new(store_faults::SCENARIOS),
         Group::new(store_soak::SCENARIOS),
+        Group::new(thin_link::SCENARIOS),
         Group::new(cli::SCENARIOS),
         Group::new(runtimes::SCENARIOS),
         Group::new(pod_continuity::SCENARIOS),

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,12 +13,13 @@ use http::{HeaderValue, Request, Uri, header};
 use socket2::SockRef;
 use store_api::MemberId;
 use store_env::PeerCallError;
-use store_env::net::{SILENCE_TIMEOUT, TRANSFER_RATE_MIN, transfer_time};
+use store_env::net::{SILENCE_TIMEOUT, transfer_time};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::AbortHandle;
 use tonic::Status;
 use transport::Stream;
 
+use crate::transport::backlog::Backlog;
 use crate::transport::grpc::message::{Call, PATH, ReceiveError, Reply, framed, received};
 use crate::transport::grpc::tls::{ANONYMOUS, PeerAuth, host_name, peer_name, server_name};
 
@@ -55,8 +56,7 @@ pub(crate) struct Connection {
     driver: AbortHandle,
     /// Number of consecutive calls that timed out.
     timeouts: AtomicU32,
-    /// The bytes of the requests since the last ping.
-    sent_bytes: Arc<AtomicUsize>,
+    backlog: Arc<Backlog>,
 }
 
 impl Drop for Connection {
@@ -109,8 +109,9 @@ impl Connection {
             .map_err(|error| failed(&format_args!("HTTP/2 handshake failed: {error}")))?;
         let pings = connection.ping_pong().expect("invariant: the ping handle is taken only once");
         let peer_address = address.to_owned();
-        let sent_bytes = Arc::<AtomicUsize>::default();
-        let keepalive = keepalive_failure(pings, KEEPALIVE_INTERVAL, unconfirmed_bytes(sent_bytes.clone()));
+        let backlog = Arc::<Backlog>::default();
+        let ahead = backlog.clone();
+        let keepalive = keepalive_failure(pings, KEEPALIVE_INTERVAL, move || ahead.bytes());
         let driver = tokio::spawn(async move {
             let ended = tokio::select! {
                 // Poll the connection first: after a local stall, a ping response may be waiting unread.
@@ -128,7 +129,7 @@ impl Connection {
             .path_and_query(PATH)
             .build()
             .expect("invariant: a peer name is a valid URI authority");
-        Ok(Connection { send, uri, driver: driver.abort_handle(), timeouts: AtomicU32::new(0), sent_bytes })
+        Ok(Connection { send, uri, driver: driver.abort_handle(), timeouts: AtomicU32::new(0), backlog })
     }
 
     /// Returns whether the connection accepts no new calls; calls in flight may still complete. This happens
@@ -157,7 +158,7 @@ impl Connection {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
         let (response, mut body) = send.send_request(request, false).map_err(unsent)?;
-        self.sent_bytes.fetch_add(call.body.len(), Ordering::Relaxed);
+        let _unanswered = self.backlog.add(call.body.len());
         let reply = match body.send_data(framed(&call), true) {
             Ok(()) => read_reply(response).await,
             Err(error) => Err(error.into()),
@@ -195,24 +196,12 @@ async fn read_reply(response: ResponseFuture) -> Result<Reply, ReceiveError> {
     Err(Status::from_header_map(&status).map_or(ReceiveError::Http(head.status), ReceiveError::Grpc))
 }
 
-/// Returns a function that bounds the bytes ahead of the next ping: all that were `sent`, less those that even the
-/// slowest supported link has carried in each interval since.
-fn unconfirmed_bytes(sent: Arc<AtomicUsize>) -> impl FnMut() -> usize {
-    let carried = (TRANSFER_RATE_MIN * KEEPALIVE_INTERVAL.as_secs()) as usize;
-    let mut ahead = 0_usize;
-    move || {
-        ahead = ahead.saturating_sub(carried) + sent.swap(0, Ordering::Relaxed);
-        ahead = ahead.min(CONNECTION_WINDOW_BYTES as usize);
-        ahead
-    }
-}
-
 /// Sends keepalive pings and completes when one fails or times out. `bytes_ahead` returns how much data a ping or its
 /// answer may have to wait for.
 pub(crate) async fn keepalive_failure(
     mut pings: PingPong,
     interval: Duration,
-    mut bytes_ahead: impl FnMut() -> usize,
+    bytes_ahead: impl Fn() -> usize,
 ) {
     loop {
         tokio::time::sleep(interval).await;
