@@ -27,6 +27,8 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 /// The time for which a second host is reported after its last sign. It spans an announcement and the next renewal.
 const REPORT_TIME: Duration = Duration::from_secs(25);
+/// The time for which a known clone lets the holder go first after an outage. It spans one hung renewal and its retry.
+const HEAD_START: Duration = Duration::from_secs(10);
 const JOB: Job = Job::new("node-identity", Impact::Degraded, REMEDY);
 
 /// What the task that renews the Lease knows of other hosts.
@@ -45,6 +47,30 @@ struct Awaited {
     renewal: i64,
     /// When this host first read it.
     read_at: Duration,
+    /// Whether this host has seen another host renew, as opposed to finding one renewal after a reboot.
+    has_rival: bool,
+    /// Whether a request for the Lease has failed since `read_at`.
+    has_seen_outage: bool,
+    /// When this host could first have taken over after that failure.
+    free_since: Option<Duration>,
+}
+
+impl Awaited {
+    fn new(renewal: i64, read_at: Duration, has_rival: bool) -> Awaited {
+        Awaited { renewal, read_at, has_rival, has_seen_outage: false, free_since: None }
+    }
+
+    fn record_outage(&mut self) {
+        self.has_seen_outage = true;
+        self.free_since = None;
+    }
+
+    /// Returns whether to postpone a takeover that is safe `now`. The holder could not renew during an outage of the
+    /// masters, so it may well be alive, and a clone would run its pods on outdated local volumes.
+    fn postpone_takeover(&mut self, now: Duration) -> bool {
+        let free_since = *self.free_since.get_or_insert(now);
+        self.has_rival && self.has_seen_outage && now < free_since + HEAD_START
+    }
 }
 
 impl Contest {
@@ -97,6 +123,11 @@ impl Contest {
                 if !self.may_take_over(found, (right == Right::Wait).then_some(read_at)).await {
                     return Ok(false);
                 }
+                if let Some(awaited) = &mut self.awaited
+                    && awaited.postpone_takeover(fencing::now())
+                {
+                    return Ok(false);
+                }
                 tracing::info!("no other host runs as this node; taking its lease");
                 self.rival_seen_at = None;
                 self.task.succeed();
@@ -113,7 +144,10 @@ impl Contest {
     }
 
     /// Records that a renewal has failed. Once the permits have expired, another host may have taken over.
-    pub(crate) fn record_failure(&self) {
+    pub(crate) fn record_failure(&mut self) {
+        if let Some(awaited) = &mut self.awaited {
+            awaited.record_outage();
+        }
         let has_lapsed = self.fence.state.lock().tenure.has_lapsed(fencing::now());
         let is_holder = *self.fence.standing.borrow() == Standing::Holder;
         if has_lapsed && is_holder && self.fence.is_active() {
@@ -130,7 +164,8 @@ impl Contest {
         }
         let config = &self.fence.node.config;
         // One unknown renewal may be this host's own from before a reboot. A second proves that its author is alive.
-        let reason = if right == Right::Wait && self.awaited.is_some() {
+        let has_rival = right == Right::Wait && self.awaited.is_some();
+        let reason = if has_rival {
             let message = format!(
                 "another host, at {}, runs as node {} and holds its fence, so the clone at {} runs no fenced pod",
                 holder_address(found),
@@ -152,7 +187,7 @@ impl Contest {
         if right == Right::Wait {
             self.fence.give_up(&mut self.fence.state.lock());
         }
-        self.awaited.insert(Awaited { renewal: found.renewal, read_at: found.at }).read_at
+        self.awaited.insert(Awaited::new(found.renewal, found.at, has_rival)).read_at
     }
 
     /// Tells the holder of this host. The write also restarts the leader's wait, so a rebooted host keeps its pods. That
@@ -236,4 +271,23 @@ impl Contest {
 
 fn holder_address(found: &Found) -> &str {
     found.holder.as_ref().map_or("an unknown address", |holder| &holder.host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_known_clone_lets_the_holder_go_first_after_an_outage() {
+        let now = Duration::from_secs(100);
+        let mut clone = Awaited::new(1, Duration::ZERO, true);
+        assert!(!clone.postpone_takeover(TIMING.wait));
+        clone.record_outage();
+        assert!(clone.postpone_takeover(now));
+        assert!(!clone.postpone_takeover(now + HEAD_START));
+
+        let mut rebooted = Awaited::new(1, Duration::ZERO, false);
+        rebooted.record_outage();
+        assert!(!rebooted.postpone_takeover(now));
+    }
 }
