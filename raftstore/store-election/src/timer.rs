@@ -197,6 +197,12 @@ impl Timer {
         self.peak.mul_f64(0.5_f64.powf(now.since(self.peak_at).div_duration_f64(HALF_LIFE)))
     }
 
+    /// Returns the longest promise that this member makes. If its record of a shorter limit is damaged, it withholds
+    /// its vote for this long after a restart.
+    pub fn promise_max(&self) -> Duration {
+        self.fixed.map_or(TIMEOUT_MAX, |fixed| fixed.election.max(TIMEOUT_MAX))
+    }
+
     /// Returns the timeout of a heartbeat or a poll. It exceeds the election timeout, or a longer round trip could
     /// never be measured.
     pub fn call_timeout(&self, now: BootInstant) -> Duration {

@@ -67,7 +67,6 @@ impl<E: Env> Replica<E> {
         let raft_config = raft_config(&config)?;
         data_dir::check_markers(&env).await?;
         let mut incarnation = data_dir::check_identity(&env, &config).await?;
-        let recorded_timeout = data_dir::read_promise(&env).await?;
         let OpenedStorage { storage, machine, boot, is_empty } =
             Storage::open(&env, &config, history).await?;
         if is_empty && incarnation == LEGACY_INCARNATION {
@@ -77,16 +76,13 @@ impl<E: Env> Replica<E> {
             found_cluster(&storage, &config).await?;
         }
         let (me, now) = (config.member.id, env.now());
+        let timer = Timer::start(me, config.timings.election_timeout, config.timeout_override, now);
+        let recorded_timeout = data_dir::read_promise(&env, timer.promise_max()).await?;
         let ballot =
             storage.log.state().vote.and_then(vote_from_stored).map(|vote| VoteWire::of(&vote).ballot());
         let election = Arc::new(Election {
             voter: Mutex::new(Voter::start(me, incarnation, ballot, recorded_timeout, now)),
-            timer: Mutex::new(Timer::start(
-                me,
-                config.timings.election_timeout,
-                config.timeout_override,
-                now,
-            )),
+            timer: Mutex::new(timer),
         });
         let config = Arc::new(config);
         let (queue, proposals) = ProposalQueue::new();

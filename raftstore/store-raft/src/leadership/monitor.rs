@@ -113,12 +113,13 @@ async fn stop_removed<E: Env>(state: &ReplicaState<E>) {
 /// Keeps the election timeout on the disk at least as long as the one in use, until the replica stops. Until it is,
 /// this member's promises are shorter than its leader asks for.
 pub(crate) async fn record_timeouts<E: Env>(state: &ReplicaState<E>) {
+    let promise_max = state.election.timer.lock().promise_max();
     for round in 1_u64.. {
         let now = state.env.now();
         let in_use = state.election_timeout();
-        let needed = state.election.timer.lock().needed(now).max(in_use);
+        let needed = state.election.timer.lock().needed(now).max(in_use).min(promise_max);
         // With a margin, so that small changes need no write.
-        let wanted = if needed > DEFAULT_TIMEOUT { needed * 5 / 4 } else { DEFAULT_TIMEOUT };
+        let wanted = if needed > DEFAULT_TIMEOUT { promise_max.min(needed * 5 / 4) } else { DEFAULT_TIMEOUT };
         let recorded = state.election.voter.lock().recorded_timeout();
         if needed > recorded || (round.is_multiple_of(LOWER_EVERY) && wanted < recorded * 7 / 8) {
             let timeout = state.election.voter.lock().begin_record(now, wanted);

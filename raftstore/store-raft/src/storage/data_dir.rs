@@ -146,12 +146,11 @@ pub(crate) async fn save_promise<E: Env>(env: &E, timeout: Duration) -> io::Resu
     replace(env, PROMISE, timeout.as_micros().div_ceil(1000).to_string().into_bytes()).await
 }
 
-/// Returns the value of [`save_promise`]: zero if there is none, and the longest possible one if it is damaged.
-pub(crate) async fn read_promise<E: Env>(env: &E) -> Result<Duration, StartError> {
+/// Returns the value of [`save_promise`]: zero if there is none, and `promise_max` if it is damaged.
+pub(crate) async fn read_promise<E: Env>(env: &E, promise_max: Duration) -> Result<Duration, StartError> {
     let Some(text) = read_marker(env, PROMISE).await? else { return Ok(Duration::ZERO) };
-    let longest = *TimeoutOverride::MILLIS_RANGE.end();
-    let millis = text.parse().ok().filter(|millis| *millis > 0).unwrap_or(longest).min(longest);
-    Ok(Duration::from_millis(millis.into()))
+    let millis = text.parse().ok().filter(|millis| TimeoutOverride::MILLIS_RANGE.contains(millis));
+    Ok(millis.map_or(promise_max, |millis: u32| Duration::from_millis(millis.into())))
 }
 
 /// Returns the total size of the files in `dir`, in bytes.
