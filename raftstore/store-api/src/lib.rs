@@ -24,6 +24,7 @@ pub mod kv;
 pub mod metrics;
 pub mod operations;
 pub mod status;
+pub mod transfer;
 pub mod txn;
 pub mod watch;
 

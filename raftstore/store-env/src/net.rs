@@ -46,16 +46,8 @@ pub enum PeerMethod {
     Stall,
 }
 
-/// The rate in bytes per second, 128 kbit/s, at or above which a transfer between two members never times out.
-pub const TRANSFER_RATE_MIN: u64 = 16_000;
-
 /// The time after which a transport gives up on a connection whose bytes do not reach the peer's host.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns the time that `bytes` need at [`TRANSFER_RATE_MIN`].
-pub fn transfer_time(bytes: usize) -> Duration {
-    Duration::from_millis(bytes as u64 * 1000 / TRANSFER_RATE_MIN)
-}
 
 /// Selects one of the connections to a peer. A request waits only for the earlier requests of its own lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

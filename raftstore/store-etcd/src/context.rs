@@ -6,8 +6,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use store_api::metrics::Registry;
+use store_api::transfer::transfer_time;
 use store_api::{
-    Author, Command, CommandOutcome, Op, Operations, Revision, StoreHandle, WriteContext, WriteError,
+    Author, Command, CommandOutcome, Op, Operations, Revision, StoreHandle, Txn, WriteContext, WriteError,
 };
 
 use crate::alarms::Alarms;
@@ -23,7 +24,8 @@ pub struct Limits {
     pub request_bytes_max: usize,
     /// The maximum number of operations in one branch of a transaction (`--max-txn-ops`).
     pub txn_ops_max: usize,
-    /// The time after which a request fails with a timeout.
+    /// The time after which a request fails with a timeout. A write also gets the time that its values need on the
+    /// slowest supported link.
     pub request_timeout: Duration,
     /// The interval between progress notifications for watches that request them
     /// (`--experimental-watch-progress-notify-interval`).
@@ -138,7 +140,26 @@ impl ServerContext {
     pub(crate) async fn propose(&self, command: Command, user: &str) -> Result<CommandOutcome, WriteError> {
         let (user, verb) = (user.to_owned(), verb(&command).to_owned());
         let context = WriteContext { author: Author { user, verb, ..Author::default() }, fence: None };
-        self.store.propose(command, context, self.limits.request_timeout).await
+        // With etcd's fixed timeout, a large value could never be acknowledged over a thin link.
+        let timeout = self.limits.request_timeout + transfer_time(value_bytes(&command));
+        self.store.propose(command, context, timeout).await
+    }
+}
+
+/// Returns the size of the values that a command may write.
+fn value_bytes(command: &Command) -> usize {
+    fn of_txn(txn: &Txn) -> usize {
+        let sizes = txn.success.iter().chain(&txn.failure).map(|op| match op {
+            Op::Put { value, .. } | Op::Update { value: Some(value), .. } => value.len(),
+            Op::Txn(inner) => of_txn(inner),
+            _ => 0,
+        });
+        sizes.sum()
+    }
+    match command {
+        Command::Txn(txn) => of_txn(txn),
+        Command::Guarded { command, .. } => value_bytes(command),
+        _ => 0,
     }
 }
 

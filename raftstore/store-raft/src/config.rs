@@ -104,7 +104,7 @@ pub struct Timings {
     /// The shortest election timeout: the time without a heartbeat after which a follower campaigns.
     pub election_timeout: Duration,
     /// The shortest timeout of an RPC that carries log entries or a snapshot chunk. The time that its bytes need at
-    /// [`store_env::net::TRANSFER_RATE_MIN`] is added.
+    /// [`store_api::transfer::TRANSFER_RATE_MIN`] is added.
     pub transfer_timeout: Duration,
     /// Time allowed for the receiver to install a snapshot.
     pub install_timeout: Duration,

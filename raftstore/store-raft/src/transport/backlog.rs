@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use store_api::Member;
-use store_env::net::transfer_time;
+use store_api::transfer::transfer_time;
 use store_env::{PeerCallError, PeerMethod, PeerNet};
 use store_probes::Mutant;
 

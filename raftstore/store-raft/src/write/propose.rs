@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures::future::{Either, select};
 use openraft::AsyncRuntime;
+use store_api::transfer::transfer_time;
 use store_api::{Command, CommandOutcome, LogIndex, MemberId, Op, Term, Txn, WriteContext, WriteError};
 use store_election::Ballot;
-use store_env::net::transfer_time;
 use store_env::{Env, PeerCallError, PeerMethod};
 use store_probes::Mutant;
 use tracing::Instrument;
