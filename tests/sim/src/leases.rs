@@ -92,13 +92,15 @@ impl Lease {
         })
     }
 
-    /// Renews the lease for `duration`, or until it is gone.
+    /// Renews the lease for `duration`, or until it is gone. Like etcd's client, it stays with a member for as long
+    /// as that renews the lease, even if it is a deposed leader.
     pub(crate) async fn keep_alive(&mut self, duration: Duration) {
         let (cluster, id) = (self.cluster.clone(), StoreLeaseId(self.seen.client));
         let until = cluster.world().now() + duration;
+        let mut connected = None;
         while cluster.world().now() < until {
             cluster.sleep(self.rng.millis(10, self.ttl_seconds * 400)).await;
-            let Some(member) = self.member() else { continue };
+            let Some(member) = connected.take().or_else(|| self.member()) else { continue };
             let called = cluster.recorder.now();
             let reply = cluster
                 .operate(member, |store| async move { store.keep_alive(id, REQUEST_TIMEOUT).await })
@@ -106,6 +108,7 @@ impl Lease {
             self.seen.abandoned = cluster.recorder.now();
             match reply {
                 Some(Ok(_)) => {
+                    connected = Some(member);
                     self.seen.renewed = called;
                     cluster.recorder.history().operations[self.delete].called = called + self.seen.ttl;
                 }
