@@ -8,7 +8,9 @@ use checker::{Finding, Verdict};
 use store_probes::Mutant;
 
 use crate::options::{SeedOptions, SimOptions};
-use crate::rules::{CONVERGES, DETECTS_LOST_LOG, FENCES, FREES_QUOTA, KEEPS_RUNNING, THIN_LINKS};
+use crate::rules::{
+    CONVERGES, DETECTS_LOST_LOG, FENCES, FREES_QUOTA, KEEPS_RUNNING, MAKES_PROGRESS, THIN_LINKS,
+};
 use crate::verdict::headline;
 use crate::{campaign, run_seeds};
 
@@ -45,7 +47,7 @@ const MUTANTS: [(Mutant, &str, &str); 28] = [
     (Mutant::RenewalWithoutLeaderLease, STORE_LEASES, "early"),
     (Mutant::TimeoutIgnoresSize, THIN_LINKS, ""),
     (Mutant::LeaseWithoutQuorum, LEADER_LEASES, ""),
-    (Mutant::TimeoutIgnoresLatency, STORE_LEASES, "outlived"),
+    (Mutant::TimeoutIgnoresLatency, MAKES_PROGRESS, "round trips"),
     (Mutant::LapseResetsDeadlines, STORE_LEASES, "outlived"),
     (Mutant::SerialExpiry, STORE_LEASES, "outlived"),
     (Mutant::FollowerRevokesLeases, STORE_LEASES, "early"),
