@@ -125,7 +125,8 @@ impl<E: Env> CloneDetector<E> {
         let state = &self.leadership.state;
         let reason = format!(
             "another process is running as member {}, so this data directory was copied, as with a cloned virtual \
-             machine; to use this host, delete the directory and join the cluster under a name and an address of its own",
+             machine; to use this host, delete the directory (of a master, its whole --dir), and join the cluster \
+             under a name and an address of its own",
             state.member_name(state.config.member.id)
         );
         // Without the marker, this outdated copy would take the member's place as soon as the other one restarts.
