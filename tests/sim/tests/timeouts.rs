@@ -244,10 +244,10 @@ where
 #[test]
 fn slow_transfer_keeps_the_leader_and_is_reported_everywhere_until_it_ends() {
     with_leader(async |mut cluster, leader| {
-        // The two copies need ten seconds.
-        cluster.world.net().limit(Bottleneck::Uplink(leader), 60_000);
+        // The two copies need ten seconds at 1 Mbit/s.
+        cluster.world.net().limit(Bottleneck::Uplink(leader), 125_000);
         let before = cluster.status(leader).last_log;
-        let written = cluster.propose(leader, put(300_000));
+        let written = cluster.propose(leader, put(600_000));
         for (seconds, is_stalled) in [(4, false), (3, true), (7, false)] {
             assert_eq!(cluster.observe(seconds * WAIT).await, BTreeSet::from([Some(leader)]));
             for stall in cluster.stores().map(|store| store.status().write_stall) {
