@@ -44,7 +44,8 @@ fn large_write() -> Result<()> {
     stores.ctl_with(leader, &["put", "small", "value"], "")?.ok()?;
     let stored = stores.ctl_with(leader, &["get", "large", "--keys-only"], "")?.ok()?;
     ensure!(stored.contains("large"), "the large write was not committed");
-    Ok(())
+    tc("qdisc del dev lo root")?;
+    host::ip(&["link", "set", "lo", "mtu", "65536"])
 }
 
 fn tc(arguments: &str) -> Result<()> {
