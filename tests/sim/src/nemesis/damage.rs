@@ -20,6 +20,8 @@ use crate::workload::Client;
 const FOUNDING_WAIT: Duration = Duration::from_secs(1);
 /// The size of the part of a write in which a bit flip hits the first WAL frame.
 const FRAME_HEAD_BYTES: u64 = 24;
+/// The offset of the first frame in a WAL segment.
+const SEGMENT_HEAD_BYTES: usize = 4096;
 
 /// What happens to the files of a stopped member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +62,7 @@ impl Injector {
         let victim = self.rng.one_of(&cluster.members());
         self.victims.push(victim);
         let (mut damage, mut absent) = (None, Vec::new());
+        let mut was_rotating = false;
         match kind {
             FaultKind::BitFlip => {
                 self.apply(victim, Damage::FlipAnywhere);
@@ -75,6 +78,7 @@ impl Injector {
                 Event::DamageWhileStopped.hit();
                 absent = self.stop_after_write(victim).await;
                 let chosen = *damage.insert(self.rng.one_of(&DAMAGES));
+                was_rotating = self.is_rotating(victim);
                 self.apply(victim, chosen);
             }
         }
@@ -95,6 +99,9 @@ impl Injector {
             return replaced;
         }
         Event::DamageTolerated.hit();
+        if was_rotating && damage == Some(Damage::DeleteNewestSegment) {
+            return Ok(());
+        }
         if let Some(lost @ (Damage::DeleteNewestSegment | Damage::DeleteLog)) = damage {
             let what = format!("member {victim} started after {lost:?}");
             cluster.recorder.report(rules::violation(rules::DETECTS_LOST_LOG, what, ""));
@@ -145,10 +152,16 @@ impl Injector {
         Err(cluster.violation(rules::CONVERGES, format!("damaged member {victim} neither starts nor fails")))
     }
 
+    /// Returns whether the newest WAL segment of `victim` has only its header, so that nothing is lost with it.
+    fn is_rotating(&self, victim: MemberId) -> bool {
+        let files = self.world.disk(victim).files();
+        let newest = files.iter().rfind(is_segment);
+        newest.is_some_and(|(_, content)| content.iter().skip(SEGMENT_HEAD_BYTES).all(|byte| *byte == 0))
+    }
+
     fn apply(&mut self, victim: MemberId, damage: Damage) {
         let disk = self.world.disk(victim);
         let files = disk.files();
-        let is_segment = |(path, _): &&(PathBuf, Bytes)| path.extension().is_some_and(|end| end == "seg");
         let (Some((path, content)), Some((newest, _))) =
             (self.rng.pick(&files), files.iter().rfind(is_segment))
         else {
@@ -184,4 +197,8 @@ impl Injector {
         };
         damaged.expect("invariant: the files were just listed");
     }
+}
+
+fn is_segment((path, _): &&(PathBuf, Bytes)) -> bool {
+    path.extension().is_some_and(|end| end == "seg")
 }
