@@ -7,6 +7,7 @@ use store_env::{Disk, DiskFile, Env, OpenMode};
 
 use super::Cluster;
 use super::cluster::{WAIT, get, member, put, retry_change};
+use crate::encoding::raft_values::log_index;
 use crate::error::StartError;
 use crate::replica::Replica;
 
@@ -104,10 +105,14 @@ async fn unreachable_learner_is_not_promoted() {
     let is_named =
         |cluster: &Cluster| cluster.replica(1).components.state.membership().get_node(&2)?.incarnation;
     cluster.eventually("the learner's incarnation is named", is_named).await;
-    // The learner has the whole log before the leader knows it.
+    // The learner has the whole log before the leader knows it. openraft publishes the membership before the end of
+    // the log, so the status can also lack the entry that names the learner.
+    let naming = cluster.replica(1).components.state.membership().log_id().expect("a membership entry");
     let caught_up = |cluster: &Cluster| {
         let status = cluster.handle(1).status();
-        status.matched.contains(&(MemberId(2), status.last_log)).then_some(())
+        (status.last_log >= log_index(naming.index)
+            && status.matched.contains(&(MemberId(2), status.last_log)))
+        .then_some(())
     };
     cluster.eventually("the leader knows that the learner has caught up", caught_up).await;
     cluster.kill(2).await;
