@@ -80,10 +80,8 @@ impl<E: Env> Replica<E> {
         let recorded_timeout = data_dir::read_promise(&env, timer.promise_max()).await?;
         let ballot =
             storage.log.state().vote.and_then(vote_from_stored).map(|vote| VoteWire::of(&vote).ballot());
-        let election = Arc::new(Election {
-            voter: Mutex::new(Voter::start(me, incarnation, ballot, recorded_timeout, now)),
-            timer: Mutex::new(timer),
-        });
+        let voter = Voter::start(me, incarnation, ballot, recorded_timeout, now);
+        let election = Arc::new(Election::new(voter, timer));
         let config = Arc::new(config);
         let (queue, proposals) = ProposalQueue::new();
         let context = Arc::new(ClientContext {
@@ -140,7 +138,7 @@ impl<E: Env> Replica<E> {
     pub fn is_named(&self) -> bool {
         let state = &self.components.state;
         let named = state.membership().get_node(&state.config.member.id.0).and_then(|own| own.incarnation);
-        named == Some(state.election.voter.lock().incarnation()) && !state.is_founding()
+        named == Some(state.election.incarnation()) && !state.is_founding()
     }
 
     /// Waits until the replica stops and returns the reason.

@@ -140,7 +140,7 @@ impl<E: Env> ReplicaState<E> {
 
     /// Returns whether this member has voted for itself in `term`, and has neither given up nor voted since.
     pub(crate) fn may_lead(&self, term: Term) -> bool {
-        self.election.voter.lock().may_lead(term)
+        self.election.may_lead(term)
     }
 
     /// Returns the current election timeout.

@@ -14,6 +14,7 @@ use store_election::{Action, Addressee, Answer, Ballot, Refusal, Situation, Time
 use store_env::{BootInstant, Env, PeerCallError, PeerMethod, PeerNet};
 use store_probes::{Mutant, Probe};
 
+use crate::election::HeartbeatAnswer;
 use crate::encoding::raft_types::Peer;
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
 use crate::encoding::rpc::{self, Heartbeat, Poll, Verdict, millis};
@@ -88,11 +89,10 @@ impl<'a, E: Env> Sender<'a, E> {
     fn situation<'v>(&self, voters: &'v Voters) -> Situation<'v> {
         let state = &*self.leadership.state;
         let (now, me, membership) = (state.env.now(), state.config.member.id, state.membership());
-        let voter = state.election.voter.lock().clone();
-        let may_campaign = match membership.get_node(&me.0) {
-            Some(own) => {
-                voters.iter().any(|set| set.contains(&me)) && voter.check_addressee(own.addressee()).is_ok()
-            }
+        let own = membership.get_node(&me.0).map(Peer::addressee);
+        let standing = state.election.standing(now, own);
+        let may_campaign = match own {
+            Some(_) => voters.iter().any(|set| set.contains(&me)) && standing.is_addressee,
             // A voter whose removal is not committed may have the only log that can win.
             None => {
                 membership.log_id().is_some_and(|id| log_index(id.index) > state.storage.progress.applied())
@@ -101,8 +101,8 @@ impl<'a, E: Env> Sender<'a, E> {
         Situation {
             now,
             voters,
-            leads: self.leadership.raft_leads().filter(|term| voter.may_lead(*term)),
-            is_free: voter.check_free(now).is_ok(),
+            leads: self.leadership.raft_leads().filter(|term| standing.candidacy == Some(*term)),
+            is_free: standing.is_free,
             is_candidate: may_campaign && !self.leadership.is_retiring.load(Ordering::Relaxed),
             sync_latency: state.storage.log.sync_latency(),
             blocked_for: self.raft_asked.map(|asked| now.since(asked)).unwrap_or_default(),
@@ -131,7 +131,7 @@ impl<'a, E: Env> Sender<'a, E> {
         let Ok(Verdict { promised_ms, sync_latency_ms }) = verdict else { return };
         if let (Some(term), Ok(promised_ms)) = (led, promised_ms) {
             let sent = if Mutant::OldAnswerRenewsLease.is_active() { situation.now } else { sent };
-            election.voter.lock().record_promise(term, from, sent, Duration::from_millis(promised_ms.into()));
+            election.record_promise(term, from, sent, Duration::from_millis(promised_ms.into()));
         }
         self.is_removed |= promised_ms == Err(Refusal::SenderRemoved);
         let sync_latency = Duration::from_millis(sync_latency_ms.into());
@@ -210,7 +210,7 @@ pub(crate) fn message<E: Env>(
     let (state, now) = (&leadership.state, leadership.state.env.now());
     let to = match peer.incarnation {
         Some(named) => Addressee::Named(named),
-        None => Addressee::Introduced(state.election.voter.lock().introduced(term, id)?),
+        None => Addressee::Introduced(state.election.introduced(term, id)?),
     };
     let lease_left = leadership.lease_held(now).map(|(_, until)| until.since(now)).unwrap_or_default();
     Some(Heartbeat { to, term, timeout_ms: millis(timeout), lease_left_ms: millis(lease_left) })
@@ -237,17 +237,13 @@ pub(crate) fn answer<E: Env>(leadership: &Leadership<E>, from: MemberId, heartbe
     let Heartbeat { to, term, timeout_ms, lease_left_ms } = heartbeat;
     let timeout = Duration::from_millis(timeout_ms.min(*TimeoutOverride::MILLIS_RANGE.end()).into());
     let now = state.env.now();
-    let promised = {
-        let mut voter = state.election.voter.lock();
-        let addressed = voter.check_addressee(to);
-        if addressed.is_err() && matches!(to, Addressee::Named(_)) && term >= voter.ballot().term {
-            Probe::OtherIncarnation.hit();
-            leadership.is_replaced.store(true, Ordering::Relaxed);
-        }
-        addressed.and_then(|()| voter.promise(now, Ballot { term, member: from }, timeout))
-    };
+    let HeartbeatAnswer { promised, is_replaced } =
+        state.election.answer_heartbeat(now, to, Ballot { term, member: from }, timeout);
+    if is_replaced {
+        Probe::OtherIncarnation.hit();
+        leadership.is_replaced.store(true, Ordering::Relaxed);
+    }
     if promised.is_ok() {
-        state.election.timer.lock().record_heartbeat(now, timeout);
         *leadership.announced.lock() = (term, now.plus(Duration::from_millis(lease_left_ms.into())));
     }
     Verdict { promised_ms: promised.map(millis), sync_latency_ms: millis(state.storage.log.sync_latency()) }
@@ -274,11 +270,10 @@ fn check_poll<E: Env>(
             return Err(Refusal::SenderRemoved);
         }
     }
-    state.election.voter.lock().check_addressee(poll.to)?;
+    state.election.check_poll(now, poll.to)?;
     if Mutant::PromiseIgnored.is_active() {
         return Ok(());
     }
-    state.election.voter.lock().check_free(now)?;
     let last = last_position(&state.storage.log);
     if poll.last < last {
         return Err(Refusal::HasNewerLog);

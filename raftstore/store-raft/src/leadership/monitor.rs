@@ -120,11 +120,10 @@ pub(crate) async fn record_timeouts<E: Env>(state: &ReplicaState<E>) {
         let needed = state.election.timer.lock().needed(now).max(in_use).min(promise_max);
         // With a margin, so that small changes need no write.
         let wanted = if needed > DEFAULT_TIMEOUT { promise_max.min(needed * 5 / 4) } else { DEFAULT_TIMEOUT };
-        let recorded = state.election.voter.lock().recorded_timeout();
-        if needed > recorded || (round.is_multiple_of(LOWER_EVERY) && wanted < recorded * 7 / 8) {
-            let timeout = state.election.voter.lock().begin_record(now, wanted);
+        let may_lower = round.is_multiple_of(LOWER_EVERY);
+        if let Some(timeout) = state.election.begin_record(now, needed, wanted, may_lower) {
             match data_dir::save_promise(&state.env, timeout).await {
-                Ok(()) => state.election.voter.lock().finish_record(timeout),
+                Ok(()) => state.election.finish_record(timeout),
                 Err(error) => tracing::debug!(%error, "failed to record the election timeout"),
             }
         }

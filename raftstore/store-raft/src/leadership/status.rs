@@ -61,7 +61,7 @@ impl<E: Env> Leadership<E> {
     /// Returns the term and expiry of the leader lease if this member holds it.
     pub(crate) fn lease_held(&self, now: BootInstant) -> Option<(Term, BootInstant)> {
         let (term, voters) = (self.raft_leads()?, self.state.voters());
-        Some((term, self.state.election.voter.lock().lease(now, term, &voters)?))
+        Some((term, self.state.election.lease(now, term, &voters)?))
     }
 
     /// Returns the term in which this member holds the leader lease, once it has applied that term's first

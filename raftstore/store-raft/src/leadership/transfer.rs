@@ -47,7 +47,7 @@ pub(crate) async fn transfer_and_wait<E: Env>(
 pub(crate) async fn start<E: Env>(leadership: &Leadership<E>, to: MemberId) {
     let state = &leadership.state;
     if let Some(term) = leadership.raft_leads() {
-        state.election.voter.lock().release(term);
+        state.election.release(term);
         state.raft.trigger().transfer_leader(to.0).await.ok();
     }
 }

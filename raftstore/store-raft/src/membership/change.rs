@@ -124,7 +124,7 @@ impl<E: Env> MembershipChanger<E> {
         }
         let mut named = BTreeMap::new();
         for (id, peer) in membership.nodes().filter(|(_, peer)| peer.incarnation.is_none()) {
-            if let Some(met) = state.election.voter.lock().introduced(term, MemberId(*id)) {
+            if let Some(met) = state.election.introduced(term, MemberId(*id)) {
                 named.insert(*id, Peer { member: peer.member.clone(), incarnation: Some(met) });
             }
         }
@@ -188,7 +188,7 @@ impl<E: Env> MembershipChanger<E> {
                         return MembershipReply::Failed(reason);
                     }
                     if !is_known {
-                        self.state.election.voter.lock().forget(member.id);
+                        self.state.election.forget(member.id);
                     }
                     let learner = Peer { member: member.clone(), incarnation: None };
                     let added = self.state.raft.add_learner(member.id.0, learner, false).await;

@@ -14,7 +14,7 @@ use store_env::Env;
 use store_log::{Log, LogEntry, LogPosition, ReadError, WriteError};
 use store_probes::Mutant;
 
-use crate::election::Election;
+use crate::election::{Election, VoteStart};
 use crate::encoding::envelope::{payload_from_bytes, payload_to_bytes};
 use crate::encoding::raft_types::{Config, Entry, Membership, Payload, RaftLogId, RaftVote};
 use crate::encoding::raft_values::{
@@ -47,8 +47,7 @@ impl<E: Env> LogStore<E> {
     /// is saved, its own included, so this is the one place that keeps those promises.
     async fn cast(&self, env: &E, election: &Election, vote: &RaftVote) -> Result<(), WriteError> {
         let ballot = VoteWire::of(vote).ballot();
-        let is_saved = election.voter.lock().ballot() == ballot;
-        let not_before = election.voter.lock().begin_vote(ballot, vote.committed);
+        let VoteStart { is_saved, not_before } = election.begin_vote(ballot, vote.committed);
         if is_saved && vote.committed {
             return self.log.commit_vote().await;
         }
@@ -56,8 +55,7 @@ impl<E: Env> LogStore<E> {
             E::Runtime::sleep(not_before.since(env.now())).await;
         }
         self.log.save_vote(stored_vote(vote)).await?;
-        election.timer.lock().record_vote(env.now(), self.log.sync_latency(), env.random());
-        election.voter.lock().finish_vote();
+        election.finish_vote(env.now(), self.log.sync_latency(), env.random());
         Ok(())
     }
 

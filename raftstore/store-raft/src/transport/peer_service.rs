@@ -11,9 +11,8 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
 };
 use store_api::{Member, MemberId, Term};
-use store_election::{Addressee, Refusal};
+use store_election::Addressee;
 use store_env::{Env, PeerCallError, PeerMethod, PeerService};
-use store_probes::Mutant;
 
 use crate::components::Components;
 use crate::deadline::Deadline;
@@ -194,13 +193,7 @@ async fn check_leader<E: Env>(
     leader: VoteWire,
     positions: impl Iterator<Item = PositionWire>,
 ) -> Result<(), PeerCallError> {
-    replica
-        .state
-        .election
-        .voter
-        .lock()
-        .check_addressee(to)
-        .map_err(|refusal| refused(refusal.to_string()))?;
+    replica.state.election.check_addressee(to).map_err(|refusal| refused(refusal.to_string()))?;
     contradiction::check_entries(&replica.state, leader, positions).await
 }
 
@@ -250,7 +243,11 @@ async fn vote<E: Env>(
     call: VoteCall,
 ) -> Result<VoteReply, PeerCallError> {
     check_sender(from, call.vote)?;
-    check_candidate(replica, &call).map_err(|refusal| refused(format!("member cannot vote: {refusal}")))?;
+    replica
+        .state
+        .election
+        .admit_candidate(replica.state.env.now(), &call)
+        .map_err(|refusal| refused(format!("member cannot vote: {refusal}")))?;
     // The flag turns off openraft's own leader lease, whose length is fixed.
     let request = VoteRequest {
         vote: call.vote.vote(),
@@ -265,22 +262,6 @@ async fn vote<E: Env>(
     })
 }
 
-/// Checks that a candidate may be given to openraft. A vote would wait for any promise anyway, but it would also
-/// depose a leader that works.
-fn check_candidate<E: Env>(replica: &Components<E>, call: &VoteCall) -> Result<(), Refusal> {
-    let (election, now) = (&replica.state.election, replica.state.env.now());
-    election.voter.lock().check_candidate(call.to, call.vote.term)?;
-    if call.transfer {
-        election.voter.lock().release(Term(call.vote.term.0.saturating_sub(1)));
-        return Ok(());
-    }
-    let is_promised = election.voter.lock().check_free(now) == Err(Refusal::HasLeader);
-    if (is_promised || election.timer.lock().is_working_leader(now)) && !Mutant::PromiseIgnored.is_active() {
-        return Err(Refusal::HasLeader);
-    }
-    Ok(())
-}
-
 async fn transfer<E: Env>(
     replica: &Components<E>,
     from: MemberId,
@@ -289,8 +270,7 @@ async fn transfer<E: Env>(
     check_sender(from, call.from)?;
     let last = call.last.map(PositionWire::log_id);
     let election = &replica.state.election;
-    if election.voter.lock().ballot() == call.from.ballot() {
-        election.voter.lock().release(call.from.term);
+    if election.accept_transfer(call.from.ballot()) {
         election.timer.lock().record_transfer(replica.state.env.now());
     }
     if call.to == replica.state.config.member.id && replica.leadership.is_retiring.load(Ordering::Relaxed) {
@@ -354,6 +334,6 @@ fn status<E: Env>(replica: &Components<E>) -> StatusReply {
         revision: view.revision(),
         state_hash: view.state_hash(),
         feature_level: replica.state.config.feature_level,
-        incarnation: replica.state.election.voter.lock().incarnation(),
+        incarnation: replica.state.election.incarnation(),
     }
 }

@@ -138,13 +138,13 @@ impl<E: Env> RaftClient<E> {
         if let Some(named) = self.peer.incarnation {
             return Ok(Addressee::Named(named));
         }
-        let voter = &self.context.election.voter;
-        if voter.lock().introduced(term, self.id).is_none() {
-            let status: StatusReply = self.call(PeerMethod::Status, &(), self.timeout(false)).await?;
-            voter.lock().introduce(term, self.id, status.incarnation);
+        let election = &self.context.election;
+        if let Some(introduced) = election.introduced(term, self.id) {
+            return Ok(Addressee::Introduced(introduced));
         }
-        let introduced = voter.lock().introduced(term, self.id);
-        introduced
+        let status: StatusReply = self.call(PeerMethod::Status, &(), self.timeout(false)).await?;
+        election
+            .introduce(term, self.id, status.incarnation)
             .map(Addressee::Introduced)
             .ok_or_else(|| rpc::refused("this member is no longer the leader"))
     }
@@ -475,7 +475,7 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
             last: req.last_log_id().map(PositionWire::of),
         };
         // The term may have changed since the transfer was requested.
-        self.context.election.voter.lock().release(call.from.term);
+        self.context.election.release(call.from.term);
         let timeout = option.hard_ttl();
         let reply = self
             .call(PeerMethod::TransferLeader, &call, timeout)
