@@ -1,13 +1,13 @@
-//! `xebec bench hardware`: whether disks and the network between them suit masters, and for how many nodes. The upstream
+//! `xebec bench hardware`: whether disks and the network between them suit masters. The upstream
 //! counterparts are etcd's hardware guide with its fio job, and `etcdctl check perf`.
 //!
 //! The command starts an [`agent`] on each host, as a child process or through SSH ([`remote`]). The agents [`probe`]
-//! their hosts, form a temporary store and load it. [`sizing`] turns the results into a recommendation.
+//! their hosts, form a temporary store and load it. [`verdict`] judges the results.
 
 mod agent;
 mod probe;
 mod remote;
-mod sizing;
+mod verdict;
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use serde_json::json;
 use self::agent::{Identity, Request};
 use self::probe::Machine;
 use self::remote::{Destination, Remote};
-use self::sizing::OBJECTIVE;
+use self::verdict::OBJECTIVE;
 use crate::html::shown;
 use crate::latency::Distribution;
 use crate::report::Report;
@@ -37,7 +37,7 @@ const WINDOWS: u32 = 24;
 /// The time besides its window that the last run and the clean-up may need.
 const RESERVE: Duration = Duration::from_secs(10);
 
-/// Find out within two minutes whether hardware suits masters, and for how many nodes.
+/// Find out within two minutes whether hardware suits masters.
 ///
 /// It measures fsync, round trips and the rate that a temporary store sustains, which loads the hosts fully. The exit
 /// code is 1 if the hardware is unsuitable.
@@ -88,7 +88,7 @@ pub fn run(flags: &Hardware, out: &mut dyn Write) -> Result<bool> {
     ensure!(flags.duration >= RESERVE, "--duration must be at least {RESERVE:?}");
     let dir = results_dir::create(&flags.report_dir, "hardware")?;
     let survey = survey(flags)?;
-    let recommendation = sizing::recommend(&survey.machines, &survey.round_trips, &survey.load);
+    let verdict = verdict::judge(&survey.machines, &survey.round_trips, &survey.load);
 
     let mut latencies = Table::new(&["measurement", "samples", "p50 ms", "p90 ms", "p99 ms", "max ms"]);
     for (name, machine) in &survey.machines {
@@ -103,10 +103,10 @@ pub fn run(flags: &Hardware, out: &mut dyn Write) -> Result<bool> {
         .tables
         .push((format!("Kubernetes workload on {} member(s)", survey.machines.len()), survey.load.table()));
     report.curves.push(survey.load.curve("xebec", false));
-    report.findings = recommendation.findings;
+    report.findings = verdict.findings;
     report.about.push(format!("data in {}; runs of {:.1?}", flags.dir.display(), flags.duration / WINDOWS));
-    report.write(json!({"nodes": recommendation.nodes, "measured": survey}), &dir, out)?;
-    Ok(recommendation.nodes > 0)
+    report.write(json!({"suitable": verdict.is_suitable, "measured": survey}), &dir, out)?;
+    Ok(verdict.is_suitable)
 }
 
 fn latency_row(what: String, latency: &Distribution) -> Vec<String> {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +16,7 @@ use clap::Args;
 use client::k8s_openapi::{self, NamespaceResourceScope};
 use client::kube::Api;
 use client::kube::api::{DeleteParams, ObjectMeta, PostParams};
-use client::{Change, ClientTls, ConnectConfig, Connection, Informers, Trust};
+use client::{Change, ConnectConfig, Connection, Informers};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -71,16 +71,12 @@ async fn measure(options: &Pods, cluster: &Cluster<'_>) -> Result<Vec<Figure>> {
 }
 
 async fn connect(cluster: &Cluster<'_>) -> Result<Connection> {
-    let read = |name: &str| fs::read_to_string(cluster.dir.join("pki").join(name));
     let status = cluster.status()?;
     let addresses = status["members"].as_array().into_iter().flatten();
     let servers = addresses.filter_map(|member| member["address"].as_str()?.parse().ok()).collect();
     let config = ConnectConfig {
         servers,
-        tls: ClientTls {
-            trust: Trust::Ca(read("ca.crt")?),
-            identity: Some((read("admin.crt")?, read("admin.key")?)),
-        },
+        tls: cluster.layout.tls()?,
         bearer_token: None,
         follow_leader: true,
         leader_floor: 0,
@@ -230,9 +226,7 @@ struct Observer {
 
 impl Observer {
     fn start(connection: &Connection, cluster: &Cluster<'_>) -> Result<Observer> {
-        let plan: Value = serde_json::from_slice(&fs::read(cluster.dir.join("cluster.json"))?)?;
-        let id = plan["id"].as_str().context("cluster.json has no id")?;
-        let state = Path::new("/run/xebec").join(id).join("worker-1/state");
+        let state = cluster.layout.run_dir("worker-1").join("state");
         let informers = Informers::new(connection.client());
         let (seen, changed) = (Arc::<Mutex<BTreeMap<String, Seen>>>::default(), Arc::<Notify>::default());
         let (observed, wake) = (seen.clone(), changed.clone());

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result};
-use nix::unistd::{SysconfVar, sysconf};
+use nix::unistd::{Pid, SysconfVar, sysconf};
 use serde::{Deserialize, Serialize};
 
 /// Returns a process's user and system CPU time in seconds.
@@ -20,12 +20,8 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
 
 /// Returns the PIDs of a process's children.
 pub(crate) fn children(parent: u32) -> Result<Vec<u32>> {
-    let pids = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let is_child = |pid: &u32| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()) == Some(parent)
-    };
-    Ok(pids.filter(is_child).collect())
+    let children = testbed::process::children(Pid::from_raw(parent.try_into()?));
+    Ok(children.iter().map(|pid| pid.as_raw().cast_unsigned()).collect())
 }
 
 /// Resident memory of a process, in bytes.

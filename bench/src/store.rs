@@ -6,7 +6,6 @@
 
 mod client;
 mod cluster;
-mod delay;
 pub(crate) mod endpoint;
 mod grpc;
 mod keyspace;

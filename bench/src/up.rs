@@ -1,17 +1,18 @@
 //! A temporary `xebec up` cluster for one benchmark.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::Value;
+use testbed::block_on;
+use testbed::local_cluster::LocalCluster;
+use testbed::up::Up;
 
 /// A running cluster.
 pub(crate) struct Cluster<'a> {
-    binary: &'a Path,
-    pub(crate) dir: PathBuf,
+    up: &'a Up,
+    pub(crate) layout: LocalCluster,
     /// The time that `xebec up` took.
     pub(crate) ready: Duration,
 }
@@ -22,38 +23,24 @@ pub(crate) fn with_cluster<T>(
     workers: u8,
     measure: impl FnOnce(&Cluster<'_>) -> Result<T>,
 ) -> Result<T> {
-    let binary = std::env::current_exe()?;
-    let parent = tempfile::Builder::new().prefix("xebec-bench-").tempdir()?;
-    let dir = parent.path().join("cluster");
-    let measured = start(&binary, &dir, masters, workers).and_then(|cluster| measure(&cluster));
-    let down = Command::new(&binary).arg("down").arg("--purge").arg("--dir").arg(&dir).output()?;
-    ensure!(down.status.success(), "xebec down: {}", String::from_utf8_lossy(&down.stderr));
-    measured
-}
-
-fn start<'a>(binary: &'a Path, dir: &Path, masters: u8, workers: u8) -> Result<Cluster<'a>> {
+    let mut up = Up::temporary(&std::env::current_exe()?, "xebec-bench-")?;
     let started = Instant::now();
-    let up = Command::new(binary)
-        .args(["up", "--detach", "--masters", &masters.to_string()])
-        .args(["--workers", &workers.to_string(), "--dir"])
-        .arg(dir)
-        .output()?;
-    ensure!(up.status.success(), "xebec up: {}", String::from_utf8_lossy(&up.stdout));
-    Ok(Cluster { binary, dir: dir.to_owned(), ready: started.elapsed() })
+    block_on(up.run(&["up", "--detach", &format!("--masters={masters}"), &format!("--workers={workers}")]))?;
+    let measured = measure(&Cluster { ready: started.elapsed(), layout: up.layout()?, up: &up });
+    up.remove()?;
+    measured
 }
 
 impl Cluster<'_> {
     /// Returns the output of `xebec status`.
     pub(crate) fn status(&self) -> Result<Value> {
-        let status =
-            Command::new(self.binary).args(["status", "-o", "json", "--dir"]).arg(&self.dir).output()?;
+        let status = self.up.command(&["status", "-o", "json"]).output()?;
         serde_json::from_slice(&status.stdout).context("xebec status -o json")
     }
 
     /// Returns the PID of `worker-<worker>`.
     pub(crate) fn worker_pid(&self, worker: u8) -> Result<u64> {
-        let file = self.dir.join(format!("workers/worker-{worker}/pid"));
-        Ok(fs::read_to_string(file)?.trim().parse()?)
+        Ok(self.layout.pid_of(&format!("worker-{worker}"))?.as_raw().try_into()?)
     }
 }
 

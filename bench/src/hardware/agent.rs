@@ -8,7 +8,6 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -17,10 +16,13 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testbed::ports::free_url;
+use testbed::store::{ClusterState, Member, initial_cluster, name};
 
 use super::probe::{self, Echo};
 use crate::interrupt;
-use crate::store::member::{Config, Member, free_ports};
+use crate::store::endpoint::Endpoint;
+use crate::store::member::{program, wait_until_healthy};
 use crate::store::session::{Generator, Owner, Session, Subject};
 use crate::store::workload::{KUBERNETES_WATCHERS, Layout, Workload};
 
@@ -131,36 +133,33 @@ impl Agent {
     fn start(&mut self, peers: &[SocketAddr], identity: &Identity) -> Result<bool> {
         let dir = self.scratch.as_ref().context("the host was not probed")?.path();
         let (address, echo) = self.echo.take().context("a member was already started")?;
-        let client_port = free_ports(1)?[0];
+        let client_url = free_url("http")?;
         echo.stop();
-        let mut command = Command::new(std::env::current_exe()?);
-        command.arg("store");
+        let mut program = program(&std::env::current_exe()?, false);
         for (flag, pem) in [
             ("peer-trusted-ca-file", &identity.ca),
             ("peer-cert-file", &identity.certificate),
             ("peer-key-file", &identity.key),
         ] {
             fs::write(dir.join(flag), pem)?;
-            command.arg(format!("--{flag}")).arg(dir.join(flag));
+            program.add_file(&format!("--{flag}"), &dir.join(flag));
         }
-        let peer_urls: Vec<String> = peers.iter().map(|peer| format!("https://{peer}")).collect();
-        let index = peers.iter().position(|peer| *peer == address).context("this host is not a peer")?;
-        let config = Config {
-            data: &dir.join("member"),
-            client_port,
-            listen_peer_url: &peer_urls[index],
-            peer_urls: &peer_urls,
-            index,
+        let describe = |(index, peer)| {
+            Member::new(&name(index), dir.join("member"), client_url.clone(), format!("https://{peer}"))
         };
-        let member = self.member.insert(Member::start(command, &config)?);
-        member.wait_until_healthy(START_WAIT)?;
-        member.endpoint.is_leader()
+        let mut members: Vec<Member> = peers.iter().enumerate().map(describe).collect();
+        let cluster = initial_cluster(&members);
+        let index = peers.iter().position(|peer| *peer == address).context("this host is not a peer")?;
+        let member = self.member.insert(members.swap_remove(index));
+        member.start(&program, &cluster, ClusterState::New)?;
+        wait_until_healthy(member, START_WAIT)?;
+        Endpoint::of(member).is_leader()
     }
 
     fn prepare(&mut self, budget_bytes: u64, duration: Duration) -> Result<()> {
         let member = self.member.as_ref().context("no member was started")?;
         let subject =
-            Subject { endpoints: vec![member.endpoint.clone()], owner: Owner::Benchmark, budget_bytes };
+            Subject { endpoints: vec![Endpoint::of(member)], owner: Owner::Benchmark, budget_bytes };
         let layout =
             Layout { prefix: "/bench/".to_owned(), keys: KEYS, key_bytes: 32, watchers: KUBERNETES_WATCHERS };
         let generator = Generator {

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use testbed::ports::free_port;
 
 use super::agent::{GREETING, Request, Response};
-use crate::store::member::free_ports;
 
 const AGENT_ARGS: [&str; 3] = ["bench", "hardware", "--agent"];
 /// The time for a step besides its window. It is longer than the agent's own timeouts, and allows typing a password.
@@ -85,7 +85,7 @@ impl Drop for Remote {
 impl Remote {
     /// Starts an agent on this host, for steps that measure for `window`.
     pub(super) fn local(window: Duration) -> Result<Remote> {
-        let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)?[0]));
+        let address = SocketAddr::from(([127, 0, 0, 1], free_port()?));
         let mut command = Command::new(std::env::current_exe()?);
         // The agent deletes its files when its input ends, so it has to survive a signal to the shell's job.
         command.process_group(0);

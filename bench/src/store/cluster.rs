@@ -2,15 +2,15 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use drill::nemesis::on_slow_disk;
 use serde::{Deserialize, Serialize};
+use testbed::delay::Proxies;
+use testbed::store::{ClusterState, Member, Program, initial_cluster, kill_all, name};
 
-use super::delay::Proxies;
-use super::member::{Config, Member, free_ports};
+use super::endpoint::Endpoint;
+use super::member::{program, wait_until_healthy};
 use super::target::Target;
 
 /// Maximum wait for a member to become healthy, including the recovery of a million keys from disk.
@@ -47,16 +47,12 @@ pub(crate) enum Impairment {
 /// Member processes, killed on drop.
 pub(crate) struct Cluster {
     system: System,
-    binary: PathBuf,
+    program: Program,
     dir: PathBuf,
-    client_ports: Vec<u16>,
-    peer_ports: Vec<u16>,
-    advertised_ports: Vec<u16>,
-    impairment: Option<Impairment>,
     pub(crate) proxies: Proxies,
     /// Additional flags for the next start of the members.
     pub(crate) flags: Vec<&'static str>,
-    running: Vec<Member>,
+    members: Vec<Member>,
 }
 
 impl Cluster {
@@ -66,57 +62,48 @@ impl Cluster {
         system: System,
         binary: &Path,
         dir: &Path,
-        members: usize,
+        count: usize,
         impairment: Option<Impairment>,
     ) -> Result<(Cluster, String)> {
         if dir.exists() {
             fs::remove_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
         }
         fs::create_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
-        let ports = free_ports(3 * members)?;
-        let (client_ports, peer_ports) = ports[..2 * members].split_at(members);
-        let (mut advertised_ports, mut proxies, mut flags) = (peer_ports, Proxies::default(), Vec::new());
-        if impairment == Some(Impairment::Latency) {
-            advertised_ports = &ports[2 * members..];
-            advertised_ports.iter().zip(peer_ports).try_for_each(|(port, peer)| proxies.add(*port, *peer))?;
+        let mut program = program(binary, system == System::Etcd);
+        if let Some(Impairment::SlowDisk(delay)) = impairment {
+            program.fsync_delay = delay;
         }
+        let mut proxies = Proxies::default();
+        let mut members = Vec::new();
+        for index in 0..count {
+            let mut member =
+                Member::on_loopback(&name(index), dir.join(format!("member-{}", index + 1)), "http")?;
+            if impairment == Some(Impairment::Latency) {
+                proxies.put_before(&mut member)?;
+            }
+            members.push(member);
+        }
+        let mut flags = Vec::new();
         if impairment.is_some() {
             // etcd's defaults, which suit round trips of up to 100 ms.
             flags.extend(["--heartbeat-interval", "100", "--election-timeout", "1000"]);
         }
-        let mut cluster = Cluster {
-            system,
-            binary: binary.to_owned(),
-            dir: dir.to_owned(),
-            client_ports: client_ports.to_vec(),
-            peer_ports: peer_ports.to_vec(),
-            advertised_ports: advertised_ports.to_vec(),
-            impairment,
-            proxies,
-            flags,
-            running: Vec::new(),
-        };
+        let mut cluster = Cluster { system, program, dir: dir.to_owned(), proxies, flags, members };
         let version = cluster.run()?;
         Ok((cluster, version))
     }
 
     /// Starts all members on their existing data directories and makes the first one the leader.
     pub(crate) fn run(&mut self) -> Result<String> {
-        ensure!(self.running.is_empty(), "the members are already running");
-        let url = |port: &u16| format!("http://127.0.0.1:{port}");
-        let peer_urls: Vec<String> = self.advertised_ports.iter().map(url).collect();
-        for (index, &client_port) in self.client_ports.iter().enumerate() {
-            let config = Config {
-                data: &self.data(index),
-                client_port,
-                listen_peer_url: &url(&self.peer_ports[index]),
-                peer_urls: &peer_urls,
-                index,
-            };
-            self.running.push(Member::start(self.command(), &config)?);
+        ensure!(!self.members.iter_mut().any(Member::is_running), "the members are already running");
+        let mut program = self.program.clone();
+        program.add_flags(&self.flags);
+        let peers = initial_cluster(&self.members);
+        for member in &mut self.members {
+            member.start(&program, &peers, ClusterState::New)?;
         }
-        for member in &mut self.running {
-            member.wait_until_healthy(START_WAIT).context(self.system.name())?;
+        for member in &mut self.members {
+            wait_until_healthy(member, START_WAIT).context(self.system.name())?;
         }
         let version = self.target().lead_first().context(self.system.name())?;
         // Xebec reports the etcd version whose protocol it implements.
@@ -125,14 +112,13 @@ impl Cluster {
 
     /// Kills all members with SIGKILL. Unlike a power loss, this preserves the page cache.
     pub(crate) fn kill(&mut self) {
-        self.running.iter_mut().for_each(Member::kill);
-        self.running.clear();
+        kill_all(&mut self.members);
     }
 
     pub(crate) fn target(&self) -> Target {
         Target {
-            endpoints: self.running.iter().map(|member| member.endpoint.clone()).collect(),
-            pids: self.running.iter().map(Member::pid).collect(),
+            endpoints: self.members.iter().map(Endpoint::of).collect(),
+            pids: self.members.iter().flat_map(Member::pid).map(|pid| pid.as_raw().cast_unsigned()).collect(),
         }
     }
 
@@ -148,20 +134,7 @@ impl Cluster {
 
     /// Returns a member's data directory.
     pub(crate) fn data(&self, member: usize) -> PathBuf {
-        self.dir.join(format!("member-{}", member + 1))
-    }
-
-    fn command(&self) -> Command {
-        let mut command = match self.impairment {
-            Some(Impairment::SlowDisk(delay)) => on_slow_disk(&self.binary, delay),
-            _ => Command::new(&self.binary),
-        };
-        match self.system {
-            System::Etcd => command.args(["--log-level", "warn"]),
-            System::Xebec => command.arg("store"),
-        };
-        command.args(&self.flags);
-        command
+        self.members[member].data.clone()
     }
 }
 

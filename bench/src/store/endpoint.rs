@@ -86,8 +86,8 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     /// Returns the endpoint of a member that the benchmark has started.
-    pub(crate) fn loopback(port: u16) -> Endpoint {
-        Endpoint { url: format!("http://127.0.0.1:{port}"), tls: None, login: None }
+    pub(crate) fn of(member: &testbed::store::Member) -> Endpoint {
+        Endpoint { url: member.client_url.clone(), tls: None, login: None }
     }
 
     /// Parses `[SCHEME://]HOST[:PORT]`. Without a scheme, the TLS flags select `https`, as in etcdctl.

@@ -1,19 +1,12 @@
 //! Counts how often a run reached the states that its faults aim at. A pass says nothing about a state at zero.
 
 use checker::{Action, History, Operation};
+use testbed::peer_links::ChunkState;
 
-/// A state with a counter. A chunk is what the proxy between the members has read at once, usually one message.
+/// A state with a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum State {
-    /// The heavy tail delayed a chunk by at least a second.
-    DelayedOneSecond,
-    DelayedFiveSeconds,
-    /// A connection that was held delivered again.
-    Released,
-    /// The same, while later bytes stayed held.
-    ReleasedInStage,
-    /// A chunk waited behind another for a thin link.
-    Queued,
+    Chunk(ChunkState),
     /// A client sent a large value while links were thin.
     LargeValue,
     LargestValue,
@@ -23,11 +16,11 @@ pub(crate) enum State {
 impl State {
     fn name(self) -> &'static str {
         match self {
-            State::DelayedOneSecond => "delays-over-1s",
-            State::DelayedFiveSeconds => "delays-over-5s",
-            State::Released => "releases",
-            State::ReleasedInStage => "partial-releases",
-            State::Queued => "waits-for-bandwidth",
+            State::Chunk(ChunkState::DelayedOneSecond) => "delays-over-1s",
+            State::Chunk(ChunkState::DelayedFiveSeconds) => "delays-over-5s",
+            State::Chunk(ChunkState::Released) => "releases",
+            State::Chunk(ChunkState::ReleasedInStage) => "partial-releases",
+            State::Chunk(ChunkState::Queued) => "waits-for-bandwidth",
             State::LargeValue => "large-values",
             State::LargestValue => "values-at-size-limit",
             State::DeposedRead => "reads-on-deposed-leader",

@@ -112,7 +112,7 @@ async fn run_on_system(options: &Options, recorder: &Arc<Recorder>) -> Result<()
         }
     };
     let mut setup = Setup::new(binary, is_etcd, options.members.into());
-    setup.flags = &["--snapshot-count", "100"];
+    setup.program.add_flags(&["--snapshot-count", "100"]);
     setup.skews_clocks = options.nemeses.iter().any(|fault| fault.nemeses().contains(&Nemesis::Clock));
     let members = Box::pin(Members::up(setup)).await?;
     recorder.history().members = (1..).zip(members.names()).collect();

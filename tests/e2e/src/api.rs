@@ -1,14 +1,13 @@
-//! A blocking client for any API server, for scenarios that send too many requests for kubectl.
+//! Blocking calls of [`rest`], for scenarios that send too many requests for kubectl.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use bytes::Bytes;
 use client::tls::{ClientTls, Trust};
-use client::transport::request_once;
-use http::{Method, Request};
+use http::Method;
+use rest::Direct;
 use serde_json::{Value, json};
 
 /// Longer than a server without a quorum takes to reject a write.
@@ -50,15 +49,13 @@ impl Api {
 
     /// Sends a request and expects it to succeed.
     pub fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
-        let request = Request::builder().method(&method).uri(format!("{}{path}", self.url));
-        let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-        let request = request.header("content-type", "application/json").body(body)?;
-        let response = request_once(&self.tls, self.token.as_deref(), request, usize::MAX);
+        let direct = Direct { token: self.token.as_deref(), ..Direct::default() };
+        let client = rest::Api::direct(&self.url, &self.tls, direct)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let response = runtime.block_on(async { tokio::time::timeout(TIMEOUT, response).await })?;
-        let (status, body) = response.map_err(|error| anyhow!("{method} {path}: {error}"))?;
-        ensure!(status.is_success(), "{method} {path}: {status} {}", String::from_utf8_lossy(&body));
-        Ok(serde_json::from_slice(&body).unwrap_or_default())
+        let reply = runtime.block_on(client.request(method.clone(), path, body, TIMEOUT));
+        let reply = reply.map_err(|error| anyhow!("{method} {path}: {error}"))?;
+        ensure!(reply.status.is_success(), "{method} {path}: {} {}", reply.status, reply.text());
+        Ok(reply.json())
     }
 
     /// Sends a GET request.

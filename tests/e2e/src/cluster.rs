@@ -1,25 +1,23 @@
 //! A cluster started with `xebec up` in its own directory and torn down on drop.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use bytes::Bytes;
+use anyhow::{Context, Result, ensure};
 use client::ConnectConfig;
-use client::tls::{ClientTls, Trust};
-use client::transport::request_once;
-use http::{Method, Request, StatusCode};
+use client::tls::ClientTls;
+use http::{Method, StatusCode};
 use serde_json::Value;
+use testbed::block_on;
+use testbed::up::Up;
 
-use crate::binary::{Output, binary, run, xebec};
+use crate::binary::{Output, binary, run};
 use crate::host;
 use crate::kubectl::Kubectl;
 use crate::registry::Registry;
 use crate::scenario::eventually;
 
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// A master without a quorum takes eight seconds to reject a write.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,20 +26,14 @@ const HOLDER_WAIT: Duration = Duration::from_secs(20);
 
 /// A running cluster.
 pub struct Cluster {
-    dir: PathBuf,
-    /// A shared library injected into every cluster process through `LD_PRELOAD`.
-    preload: Option<PathBuf>,
+    up: Up,
     registry: OnceLock<Registry>,
-    // Deletes the temporary parent directory on drop; `None` if the caller owns the directory.
-    _parent: Option<tempfile::TempDir>,
 }
 
 impl Cluster {
     /// Runs `xebec up --detach` with `args` in a temporary directory.
     pub fn up(args: &[&str]) -> Result<Cluster> {
-        let parent = tempfile::Builder::new().prefix("xebec-e2e-").tempdir()?;
-        let dir = parent.path().join("cluster");
-        let cluster = Cluster { dir, preload: None, registry: OnceLock::new(), _parent: Some(parent) };
+        let cluster = Cluster { up: Up::temporary(&binary()?, "xebec-e2e-")?, registry: OnceLock::new() };
         cluster.start(args)?;
         Ok(cluster)
     }
@@ -49,15 +41,17 @@ impl Cluster {
     /// Like [`Cluster::up`], but in `dir`, which is created if missing. `preload` is a shared library that
     /// intercepts the cluster's libc calls to inject faults.
     pub fn up_in(dir: &Path, args: &[&str], preload: Option<&Path>) -> Result<Cluster> {
-        let preload = preload.map(Path::to_path_buf);
-        let cluster = Cluster { dir: dir.to_owned(), preload, registry: OnceLock::new(), _parent: None };
+        let mut cluster = Cluster::found_in(dir)?;
+        if let Some(library) = preload {
+            cluster.up.env.push(("LD_PRELOAD", library.into()));
+        }
         cluster.start(args)?;
         Ok(cluster)
     }
 
     /// Adopts a cluster that was started elsewhere in `dir`. It is torn down on drop as well.
-    pub fn found_in(dir: &Path) -> Cluster {
-        Cluster { dir: dir.to_owned(), preload: None, registry: OnceLock::new(), _parent: None }
+    pub fn found_in(dir: &Path) -> Result<Cluster> {
+        Ok(Cluster { up: Up::in_dir(&binary()?, dir), registry: OnceLock::new() })
     }
 
     /// Restarts a stopped cluster and returns the output of `xebec up`.
@@ -66,12 +60,7 @@ impl Cluster {
     }
 
     fn run_up(&self, args: &[&str]) -> Result<Output> {
-        let dir = self.dir.display().to_string();
-        let mut command = Command::new(binary()?);
-        if let Some(library) = &self.preload {
-            command.env("LD_PRELOAD", library);
-        }
-        run(command.args(["up", "--dir", &dir, "--detach"]).args(args))
+        run(self.up.command(&["up", "--detach"]).args(args))
     }
 
     /// Runs `xebec up`, expects it to fail, and returns its output.
@@ -83,8 +72,7 @@ impl Cluster {
 
     /// Runs `xebec down`, which keeps the data.
     pub fn stop(&self) -> Result<()> {
-        xebec(&["down", "--dir", &self.dir.display().to_string()])?.ok().context("xebec down")?;
-        Ok(())
+        block_on(self.up.run(&["down"]))
     }
 
     /// Starts a local image registry on first use and returns the reference of its `busybox:1` image.
@@ -97,9 +85,8 @@ impl Cluster {
         if let Some(registry) = self.registry.get() {
             return Ok(registry);
         }
-        let dir = self.dir.display().to_string();
-        let address = xebec(&["status", "--dir", &dir, "--registry-address"])?.ok()?;
-        let registry = Registry::start(self.dir.with_file_name("registry"), address.trim())?;
+        let address = run(&mut self.up.command(&["status", "--registry-address"]))?.ok()?;
+        let registry = Registry::start(self.dir().with_file_name("registry"), address.trim())?;
         Ok(self.registry.get_or_init(|| registry))
     }
 
@@ -117,7 +104,7 @@ impl Cluster {
 
     /// Returns the cluster directory.
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.up.dir()
     }
 
     /// Returns kubectl 1.36 with the admin kubeconfig.
@@ -128,12 +115,12 @@ impl Cluster {
     /// Returns kubectl `1.36` or `1.32` with the admin kubeconfig. It connects to the first master rather than
     /// the virtual IP, so that a scenario decides which master serves its requests.
     pub fn kubectl_version(&self, version: &str) -> Result<Kubectl> {
-        Ok(Kubectl::new(version, &self.dir.join("admin.kubeconfig"))?.at("master-1"))
+        Ok(Kubectl::new(version, &self.dir().join("admin.kubeconfig"))?.at("master-1"))
     }
 
     /// Returns the output of `xebec status -o json`, after checking that the exit code matches its verdict.
     pub fn status(&self) -> Result<Value> {
-        let output = xebec(&["status", "--dir", &self.dir.display().to_string(), "-o", "json"])?;
+        let output = run(&mut self.up.command(&["status", "-o", "json"]))?;
         let status: Value = serde_json::from_str(&output.out).with_context(|| output.err.clone())?;
         let is_healthy = status["verdict"] == "healthy";
         ensure!(is_healthy == (output.code == 0), "exit code {} for {status}", output.code);
@@ -150,21 +137,12 @@ impl Cluster {
 
     /// Returns the PID of the named master or worker, or of the `supervisor`.
     pub fn pid(&self, process: &str) -> Result<u32> {
-        let path = match process {
-            "supervisor" => self.dir.join("supervisor.pid"),
-            master if master.starts_with("master") => self.dir.join("masters").join(master).join("pid"),
-            worker => self.dir.join("workers").join(worker).join("pid"),
-        };
-        let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        Ok(text.trim().parse()?)
+        Ok(self.up.layout()?.pid_of(process)?.as_raw().try_into()?)
     }
 
     /// Sends a signal, such as `KILL` or `CONT`, to a cluster process.
     pub fn signal(&self, process: &str, signal: &str) -> Result<()> {
-        let pid = self.pid(process)?.to_string();
-        let status = Command::new("kill").args([&format!("-{signal}"), &pid]).status()?;
-        ensure!(status.success(), "kill -{signal} {pid} ({process})");
-        Ok(())
+        host::signal(self.pid(process)?, signal).with_context(|| process.to_owned())
     }
 
     /// Pauses a cluster process and waits until all its threads have stopped.
@@ -182,32 +160,34 @@ impl Cluster {
 
     /// Returns the master names, in order.
     pub fn masters(&self) -> Result<Vec<String>> {
-        self.names("masters")
+        let layout = self.up.layout()?;
+        Ok(layout.names()[..layout.masters].to_vec())
     }
 
     /// Returns the worker names, in order.
     pub fn workers(&self) -> Result<Vec<String>> {
-        self.names("workers")
+        let layout = self.up.layout()?;
+        Ok(layout.names()[layout.masters..].to_vec())
     }
 
     /// Returns the cluster ID, which appears in paths outside the cluster directory.
     pub fn id(&self) -> Result<String> {
-        self.plan()?["id"].as_str().map(str::to_owned).context("cluster.json has no id")
+        Ok(self.up.layout()?.id)
     }
 
     /// Returns the cluster's index on this host, which prefixes its network interface names.
     pub fn number(&self) -> Result<u64> {
-        self.plan()?["number"].as_u64().context("cluster.json has no number")
+        Ok(self.up.layout()?.number)
     }
 
     /// Returns a worker's data directory.
     pub fn worker_dir(&self, worker: &str) -> PathBuf {
-        self.dir.join("workers").join(worker)
+        self.dir().join("workers").join(worker)
     }
 
     /// Returns a worker's runtime directory, which does not survive a reboot.
     pub fn run_dir(&self, worker: &str) -> Result<PathBuf> {
-        Ok(Path::new("/run/xebec").join(self.id()?).join(worker))
+        Ok(self.up.layout()?.run_dir(worker))
     }
 
     /// Returns the name of a worker's network namespace.
@@ -215,31 +195,16 @@ impl Cluster {
         Ok(format!("xebec{}-{worker}", self.number()?))
     }
 
-    fn plan(&self) -> Result<Value> {
-        Ok(serde_json::from_str(&std::fs::read_to_string(self.dir.join("cluster.json"))?)?)
-    }
-
-    fn names(&self, kind: &str) -> Result<Vec<String>> {
-        let plan = self.plan()?;
-        let all = plan[kind].as_array().into_iter().flatten();
-        all.map(|one| one["name"].as_str().map(str::to_owned).context("missing name in cluster.json"))
-            .collect()
-    }
-
     /// Returns the API server URL of a master.
     pub fn url(&self, master: &str) -> Result<String> {
-        let text = std::fs::read_to_string(self.dir.join("masters").join(master).join("config.json"))?;
+        let text = std::fs::read_to_string(self.dir().join("masters").join(master).join("config.json"))?;
         let config: Value = serde_json::from_str(&text)?;
         config["member"]["client_url"].as_str().map(str::to_owned).context("config.json has no client URL")
     }
 
     /// Returns the admin's TLS configuration, for scenarios that send their own HTTP requests.
     pub fn admin_tls(&self) -> Result<ClientTls> {
-        let read = |name: &str| std::fs::read_to_string(self.dir.join("pki").join(name));
-        Ok(ClientTls {
-            trust: Trust::Ca(read("ca.crt")?),
-            identity: Some((read("admin.crt")?, read("admin.key")?)),
-        })
+        self.up.layout()?.tls()
     }
 
     /// Returns an admin client configuration for the given masters.
@@ -264,29 +229,22 @@ impl Cluster {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Value)> {
-        let tls = self.admin_tls()?;
-        let body = body.map(serde_json::to_vec).transpose()?.unwrap_or_default();
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("{}{path}", self.url(master)?))
-            .header("content-type", "application/json")
-            .body(Bytes::from(body))?;
-        let request = request_once(&tls, None, request, RESPONSE_BYTES_MAX);
-        let result = tokio::time::timeout(RESPONSE_TIMEOUT, request).await.context("request timed out")?;
-        let (status, response) = result.map_err(|error| anyhow!("{error}"))?;
-        Ok((status, serde_json::from_slice(&response).unwrap_or(Value::Null)))
+        let client = rest::Api::direct(&self.url(master)?, &self.admin_tls()?, rest::Direct::default())?;
+        let reply = client.request(method, path, body, RESPONSE_TIMEOUT).await?;
+        Ok((reply.status, reply.json()))
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         drop(self.registry.take());
-        let stopped = xebec(&["down", "--dir", &self.dir.display().to_string(), "--purge"]);
-        if !matches!(&stopped, Ok(output) if output.code == 0) && !std::thread::panicking() {
+        if let Err(error) = self.up.remove()
+            && !std::thread::panicking()
+        {
             // The final host state comparison reports whatever is left behind.
             let _ = std::io::Write::write_fmt(
                 &mut std::io::stderr(),
-                format_args!("failed to tear down the cluster in {}: {stopped:?}\n", self.dir.display()),
+                format_args!("failed to tear down the cluster in {}: {error:#}\n", self.dir().display()),
             );
         }
     }

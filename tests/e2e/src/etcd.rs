@@ -1,13 +1,12 @@
 //! Debian's etcd binaries, and a single-member etcd cluster to compare with.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use testbed::store::{ClusterState, Member, Program, initial_cluster};
 
-use crate::host::free_url;
 use crate::programs;
 use crate::scenario::eventually;
 
@@ -31,17 +30,9 @@ pub fn run(name: &str, args: &[&str]) -> Result<String> {
 
 /// A single etcd member without TLS, killed on drop.
 pub struct Etcd {
-    child: Child,
-    client: String,
+    member: Member,
     /// Client credentials as `name:password`; empty for anonymous access.
     pub user: String,
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 impl Etcd {
@@ -52,28 +43,21 @@ impl Etcd {
 
     /// Like [`Etcd::start`], with another release of etcd.
     pub fn start_program(program: &Path, data: &Path, user: &str) -> Result<Etcd> {
-        let (client, peer) = (free_url("http")?, free_url("http")?);
-        let log = File::create(data.with_extension("log"))?;
-        let mut command = Command::new(program);
-        command
-            .arg("--data-dir")
-            .arg(data)
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &format!("default={peer}")]);
-        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        let etcd = Etcd { child: child.context("failed to start etcd")?, client, user: user.to_owned() };
+        let mut member = Member::on_loopback("default", data.to_owned(), "http")?;
+        let cluster = initial_cluster(std::slice::from_ref(&member));
+        member.start(&Program::new(program, true), &cluster, ClusterState::New)?;
+        let etcd = Etcd { member, user: user.to_owned() };
         eventually("etcd is healthy", READY, || etcd.ctl(&["endpoint", "health"]).map(drop))?;
         Ok(etcd)
     }
 
     /// Returns the client URL.
     pub fn endpoint(&self) -> &str {
-        &self.client
+        &self.member.client_url
     }
 
     /// Runs etcdctl against this member and returns its standard output.
     pub fn ctl(&self, args: &[&str]) -> Result<String> {
-        run("etcdctl", &[&["--endpoints", &self.client, "--user", &self.user], args].concat())
+        run("etcdctl", &[&["--endpoints", &self.member.client_url, "--user", &self.user], args].concat())
     }
 }

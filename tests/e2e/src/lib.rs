@@ -1,5 +1,6 @@
-//! The end-to-end test framework: clusters of the real binary, real kubectl and etcdctl, fault injection and
-//! leak detection. The upstream counterpart is `k8s.io/kubernetes/test/e2e/framework`.
+//! The end-to-end test framework: clusters of the real binary, real kubectl and etcdctl, and leak detection.
+//! `testbed` starts the processes and injects the faults.
+//! The upstream counterpart is `k8s.io/kubernetes/test/e2e/framework`.
 //!
 //! # Invariants
 //! - Scenarios observe the cluster only from outside: exit codes, output and HTTP.
@@ -11,7 +12,6 @@
 pub mod api;
 pub mod binary;
 pub mod cluster;
-pub mod disk_image;
 pub mod etcd;
 pub mod host;
 pub mod host_state;
@@ -27,7 +27,6 @@ pub mod scenario;
 pub mod store;
 pub mod store_load;
 pub mod upstream;
-pub mod wall_clock;
 pub mod watcher;
 
 pub use binary::Output;

@@ -1,15 +1,17 @@
 //! Standalone masters, each on a simulated host of its own.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testbed::block_on;
+use testbed::lan::{Bridge, Host};
+use testbed::process::{ChildGuard, Signal};
 
 use crate::api::Api;
 use crate::binary::{Output, binary};
-use crate::host::{Bridge, ChildGuard, Host};
 use crate::scenario::eventually;
 
 const BRIDGE: &str = "xmst";
@@ -82,33 +84,33 @@ impl Masters {
         fs::read_to_string(self.dir(host).with_extension("log")).unwrap_or_default()
     }
 
-    fn command(&self, host: usize, program: &Path, args: &[&str]) -> Command {
-        let netns = Path::new(network::namespace::DEFAULT_DIR).join(self.hosts[host].netns());
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", netns.display())).arg(program).args(args).envs(self.env.clone());
+    fn command(&self, program: &Path, args: &[&str]) -> Command {
+        let mut command = Command::new(program);
+        command.args(args).envs(self.env.clone());
         command.current_dir(self.root.path()).env_remove("KUBECONFIG").stdin(Stdio::null());
         command
     }
 
     /// Runs `xebec` on a host to completion.
     pub fn run(&self, host: usize, args: &[&str]) -> Result<Output> {
-        Ok(self.command(host, &binary()?.canonicalize()?, args).output()?.into())
+        let mut command = self.command(&binary()?.canonicalize()?, args);
+        Ok(self.hosts[host].namespace().run(|| command.output())??.into())
     }
 
     /// Starts `program SUBCOMMAND` on a host, with the host's name and directory.
     pub fn spawn(&mut self, host: usize, program: &Path, subcommand: &str, flags: &[&str]) -> Result<()> {
         let (name, dir) = (self.name(host), self.path(self.name(host)));
-        let log = File::options().create(true).append(true).open(self.dir(host).with_extension("log"))?;
+        let log = self.dir(host).with_extension("log");
         let args = [&[subcommand, "--name", name, "--dir", &dir], flags].concat();
-        let mut command = self.command(host, &program.canonicalize()?, &args);
-        self.running[host] = Some(ChildGuard(command.stdout(log.try_clone()?).stderr(log).spawn()?));
+        let mut command = self.command(&program.canonicalize()?, &args);
+        self.running[host] = Some(ChildGuard::spawn(&mut command, &log, Some(self.hosts[host].namespace()))?);
         Ok(())
     }
 
     /// Starts `xebec` on a host in addition to the host's own process.
     pub fn spawn_beside(&self, host: usize, args: &[&str]) -> Result<ChildGuard> {
-        let mut command = self.command(host, &binary()?.canonicalize()?, args);
-        Ok(ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?))
+        let mut command = self.command(&binary()?.canonicalize()?, args);
+        ChildGuard::spawn(&mut command, Path::new("/dev/null"), Some(self.hosts[host].namespace()))
     }
 
     /// Starts a master of the binary under test and waits until it is ready.
@@ -142,12 +144,8 @@ impl Masters {
 
     /// Stops the process of a host with SIGTERM.
     pub fn stop(&mut self, host: usize) -> Result<()> {
-        let mut child = self.running[host].take().context("the host runs nothing")?;
-        rustix::process::kill_process(
-            rustix::process::Pid::from_child(&child.0),
-            rustix::process::Signal::TERM,
-        )?;
-        eventually("the process exits", READY, || child.0.try_wait()?.context("it is running")).map(drop)
+        let process = self.running[host].take().context("the host runs nothing")?;
+        block_on(process.stop(Signal::SIGTERM))
     }
 
     /// Kills the process of a host.

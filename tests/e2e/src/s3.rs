@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
+use testbed::process::ChildGuard;
 
-use crate::host::ChildGuard;
 use crate::programs;
 use crate::scenario::eventually;
 

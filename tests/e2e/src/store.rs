@@ -1,18 +1,21 @@
 //! A cluster of `xebec store` processes with mutual TLS, driven by the real etcdctl.
 
-use std::fs::{self, File};
+use std::collections::BTreeMap;
+use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use serde_json::Value;
+use testbed::ports::free_url;
+use testbed::store::{ClusterState, Member, Program, initial_cluster, kill_all, name};
 
 use crate::binary::{Output, binary};
 use crate::etcd;
-use crate::host::{self, free_url};
+use crate::host;
 use crate::scenario::eventually;
 
 /// Maximum wait for all members to become healthy.
@@ -20,38 +23,20 @@ const READY: Duration = Duration::from_secs(20);
 
 /// A standalone store cluster. Dropping it kills the members and deletes their temporary directory.
 pub struct StoreCluster {
-    dir: Dir,
+    /// The parent of all members' data directories.
+    dir: PathBuf,
     etcdctl: PathBuf,
-    members: Vec<Store>,
+    members: Vec<Member>,
+    /// What each named member runs instead of the binary under test.
+    releases: BTreeMap<String, Release>,
     /// Disables TLS, for load generators.
     plain: bool,
     /// Extra flags for every member.
     flags: Vec<String>,
     /// Client credentials as `name:password`. If empty, the client certificate identifies the user.
     pub user: String,
-}
-
-/// The parent of all members' data directories.
-struct Dir {
-    path: PathBuf,
-    // Deletes the directory on drop; `None` if the caller owns it.
-    _own: Option<tempfile::TempDir>,
-}
-
-impl Dir {
-    fn path(&self) -> &Path {
-        &self.path
-    }
-}
-
-/// A member process.
-struct Store {
-    name: String,
-    client: String,
-    peer: String,
-    /// The release to run, or `None` for the binary under test.
-    release: Option<Release>,
-    child: Option<Child>,
+    /// Deletes the directory on drop, unless the caller owns it.
+    _temporary: Option<tempfile::TempDir>,
 }
 
 /// A binary and the highest store feature level that it may use.
@@ -103,40 +88,18 @@ impl Release {
     }
 }
 
-impl Drop for StoreCluster {
-    fn drop(&mut self) {
-        for member in &mut self.members {
-            member.kill();
-        }
-    }
-}
-
-impl Store {
-    fn new(name: &str, scheme: &str) -> Result<Store> {
-        let (client, peer) = (free_url(scheme)?, free_url(scheme)?);
-        Ok(Store { name: name.to_owned(), client, peer, release: None, child: None })
-    }
-
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
 impl StoreCluster {
     /// Bootstraps a cluster of `count` members and waits until all are healthy.
     pub fn start(count: usize) -> Result<StoreCluster> {
         let own = tempfile::Builder::new().prefix("xebec-store-").tempdir()?;
         write_certificates(own.path())?;
-        let dir = Dir { path: own.path().to_owned(), _own: Some(own) };
-        StoreCluster::start_all(dir, count, false, &[], None)
+        let stores = StoreCluster::start_all(own.path(), count, false, &[], None)?;
+        Ok(StoreCluster { _temporary: Some(own), ..stores })
     }
 
     /// Like [`StoreCluster::start`], but without TLS, in `dir` and with extra `flags`.
     pub fn start_plain(dir: &Path, count: usize, flags: &[&str]) -> Result<StoreCluster> {
-        StoreCluster::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, None)
+        StoreCluster::start_all(dir, count, true, flags, None)
     }
 
     /// Like [`StoreCluster::start_plain`], but runs `release`.
@@ -146,26 +109,34 @@ impl StoreCluster {
         flags: &[&str],
         release: &Release,
     ) -> Result<StoreCluster> {
-        StoreCluster::start_all(Dir { path: dir.to_owned(), _own: None }, count, true, flags, Some(release))
+        StoreCluster::start_all(dir, count, true, flags, Some(release))
     }
 
     fn start_all(
-        dir: Dir,
+        dir: &Path,
         count: usize,
         plain: bool,
         flags: &[&str],
         release: Option<&Release>,
     ) -> Result<StoreCluster> {
-        let scheme = if plain { "http" } else { "https" };
-        let member = |n: usize| -> Result<Store> {
-            Ok(Store { release: release.cloned(), ..Store::new(&format!("m{n}"), scheme)? })
+        let mut stores = StoreCluster {
+            dir: dir.to_owned(),
+            etcdctl: etcd::program("etcdctl")?,
+            members: Vec::new(),
+            releases: BTreeMap::new(),
+            plain,
+            flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
+            user: String::new(),
+            _temporary: None,
         };
-        let members = (1..=count).map(member).collect::<Result<_>>()?;
-        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        let (etcdctl, user) = (etcd::program("etcdctl")?, String::new());
-        let mut stores = StoreCluster { dir, etcdctl, members, plain, flags, user };
+        for name in (0..count).map(name) {
+            stores.prepare(&name)?;
+            if let Some(release) = release {
+                stores.releases.insert(name, release.clone());
+            }
+        }
         for n in 0..count {
-            stores.spawn(n, "new")?;
+            stores.spawn(n, ClusterState::New)?;
         }
         stores.wait_ready()?;
         Ok(stores)
@@ -173,18 +144,18 @@ impl StoreCluster {
 
     /// Kills all members and restarts them from `dir`, a copy of their directory.
     pub fn move_to(&mut self, dir: &Path) -> Result<()> {
-        self.members.iter_mut().for_each(Store::kill);
-        self.dir = Dir { path: dir.to_owned(), _own: None };
+        kill_all(&mut self.members);
+        self.dir = dir.to_owned();
         for n in 0..self.members.len() {
-            self.spawn(n, "new")?;
+            self.members[n].data = dir.join(&self.members[n].name);
+            self.spawn(n, ClusterState::New)?;
         }
         self.wait_ready()
     }
 
     /// Returns the PID of a running member.
     pub fn process(&self, name: &str) -> Result<u32> {
-        let child = self.members[self.position(name)?].child.as_ref().context("the member is not running")?;
-        Ok(child.id())
+        Ok(self.members[self.position(name)?].pid()?.as_raw().try_into()?)
     }
 
     /// Pauses a member and waits until all its threads have stopped.
@@ -200,14 +171,14 @@ impl StoreCluster {
     /// Assigns a new peer URL to a member, effective at its next start, and returns it.
     pub fn move_peer(&mut self, name: &str) -> Result<String> {
         let (n, url) = (self.position(name)?, free_url(if self.plain { "http" } else { "https" })?);
-        self.members[n].peer.clone_from(&url);
+        self.members[n].peer_url.clone_from(&url);
         Ok(url)
     }
 
     /// Allocates addresses for a new member without starting it, and returns its peer URL.
     pub fn prepare(&mut self, name: &str) -> Result<String> {
-        let member = Store::new(name, if self.plain { "http" } else { "https" })?;
-        let peer = member.peer.clone();
+        let member = Member::on_loopback(name, self.data(name), if self.plain { "http" } else { "https" })?;
+        let peer = member.peer_url.clone();
         self.members.push(member);
         Ok(peer)
     }
@@ -215,7 +186,7 @@ impl StoreCluster {
     /// Starts a prepared member that has been added to the cluster.
     pub fn join(&mut self, name: &str) -> Result<()> {
         let n = self.position(name)?;
-        self.spawn(n, "existing")
+        self.spawn(n, ClusterState::Existing)
     }
 
     /// Kills a member with SIGKILL.
@@ -227,18 +198,18 @@ impl StoreCluster {
 
     /// Returns a member's data directory.
     pub fn data(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.dir.join(name)
     }
 
     /// Waits until a member exits on its own and returns its complete log.
     pub fn ended(&mut self, name: &str) -> Result<String> {
         let n = self.position(name)?;
-        let child = self.members[n].child.as_mut().context("the member is not running")?;
+        let member = &mut self.members[n];
         eventually("the member exits", READY, || {
-            child.try_wait()?.map(drop).with_context(|| format!("{name} is still running"))
+            member.exit_status().with_context(|| format!("{name} has not exited"))
         })?;
-        self.members[n].child = None;
-        Ok(fs::read_to_string(self.dir.path().join(format!("{name}.log")))?)
+        member.kill();
+        Ok(fs::read_to_string(member.log())?)
     }
 
     /// Returns a member's ID in hexadecimal, as etcdctl expects it.
@@ -251,10 +222,10 @@ impl StoreCluster {
 
     /// Adds a prepared member, starts it, and waits until it is a voter.
     pub fn grow(&mut self, name: &str) -> Result<()> {
-        let others: Vec<&Store> = self.members.iter().filter(|member| member.child.is_some()).collect();
-        let endpoints: Vec<&str> = others.iter().map(|member| member.client.as_str()).collect();
+        let others: Vec<&Member> = self.members.iter().filter(|member| member.pid().is_ok()).collect();
+        let endpoints: Vec<&str> = others.iter().map(|member| member.client_url.as_str()).collect();
         let endpoints = endpoints.join(",");
-        let peer = self.members[self.position(name)?].peer.clone();
+        let peer = self.members[self.position(name)?].peer_url.clone();
         eventually("the member is added", READY, || {
             let output = self.ctl_with(&endpoints, &["member", "add", name, "--peer-urls", &peer], "")?;
             // An earlier attempt may have succeeded without its response arriving.
@@ -285,23 +256,22 @@ impl StoreCluster {
     /// Restarts a member with another release and waits until the cluster is healthy.
     pub fn switch_release(&mut self, name: &str, release: &Release) -> Result<()> {
         let n = self.position(name)?;
-        self.members[n].kill();
-        self.members[n].release = Some(release.clone());
-        self.spawn(n, "new")?;
+        self.releases.insert(name.to_owned(), release.clone());
+        self.spawn(n, ClusterState::New)?;
         self.wait_ready()
     }
 
     /// Restarts a killed member.
     pub fn restart(&mut self, name: &str) -> Result<()> {
         let n = self.position(name)?;
-        self.spawn(n, "new")
+        self.spawn(n, ClusterState::New)
     }
 
     /// Kills a member and drops it from the client endpoints.
     pub fn forget(&mut self, name: &str) -> Result<()> {
         let n = self.position(name)?;
-        self.members[n].kill();
         self.members.remove(n);
+        self.releases.remove(name);
         Ok(())
     }
 
@@ -310,28 +280,18 @@ impl StoreCluster {
         found.ok_or_else(|| anyhow!("unknown member {name}"))
     }
 
-    fn spawn(&mut self, n: usize, state: &str) -> Result<()> {
-        let cluster: Vec<String> =
-            self.members.iter().map(|member| format!("{}={}", member.name, member.peer)).collect();
-        let member = &mut self.members[n];
-        let dir = self.dir.path();
-        let log = File::options().create(true).append(true).open(dir.join(format!("{}.log", member.name)))?;
-        let mut command = match &member.release {
-            Some(release) => Command::new(&release.binary),
-            None => Command::new(binary()?),
+    fn spawn(&mut self, n: usize, state: ClusterState) -> Result<()> {
+        let release = self.releases.get(&self.members[n].name);
+        let mut program = match release {
+            Some(release) => Program::new(&release.binary, false),
+            None => Program::new(&binary()?, false),
         };
-        command
-            .args(["store", "--name", &member.name, "--data-dir"])
-            .arg(dir.join(&member.name))
-            .args(["--listen-client-urls", &member.client, "--advertise-client-urls", &member.client])
-            .args(["--listen-peer-urls", &member.peer, "--initial-advertise-peer-urls", &member.peer])
-            .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", state])
-            .args(&self.flags);
-        if let Some(release) = &member.release {
-            command.args(["--feature-level", &release.level.to_string()]);
+        program.add_flags(&self.flags);
+        if let Some(release) = release {
+            program.add_flags(&["--feature-level", &release.level.to_string()]);
         }
         if !self.plain {
-            command.args(["--client-cert-auth", "--peer-client-cert-auth"]);
+            program.add_flags(&["--client-cert-auth", "--peer-client-cert-auth"]);
             for (flag, file) in [
                 ("--cert-file", "member.crt"),
                 ("--key-file", "member.key"),
@@ -340,33 +300,32 @@ impl StoreCluster {
                 ("--peer-key-file", "member.key"),
                 ("--peer-trusted-ca-file", "ca.crt"),
             ] {
-                command.arg(flag).arg(dir.join(file));
+                program.add_file(flag, &self.dir.join(file));
             }
         }
-        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        member.child = Some(child.context("failed to start xebec store")?);
-        Ok(())
+        let cluster = initial_cluster(&self.members);
+        self.members[n].start(&program, &cluster, state)
     }
 
     /// Returns the client URLs of all members, separated by commas.
     pub fn endpoints(&self) -> String {
-        let urls: Vec<&str> = self.members.iter().map(|member| member.client.as_str()).collect();
+        let urls: Vec<&str> = self.members.iter().map(|member| member.client_url.as_str()).collect();
         urls.join(",")
     }
 
     /// Returns a member's client URL.
     pub fn endpoint(&self, name: &str) -> Result<&str> {
-        Ok(&self.members[self.position(name)?].client)
+        Ok(&self.members[self.position(name)?].client_url)
     }
 
     /// Returns a member's peer URL.
     pub fn peer(&self, name: &str) -> Result<&str> {
-        Ok(&self.members[self.position(name)?].peer)
+        Ok(&self.members[self.position(name)?].peer_url)
     }
 
     /// Returns the directory that holds `ca.crt`, `client.crt` and `client.key`.
     pub fn dir(&self) -> &Path {
-        self.dir.path()
+        &self.dir
     }
 
     /// Runs etcdctl against all members.
@@ -387,7 +346,7 @@ impl StoreCluster {
 
     /// Builds an etcdctl command without starting it.
     pub fn ctl_command(&self, endpoints: &str, args: &[&str]) -> Command {
-        let dir = self.dir.path();
+        let dir = &self.dir;
         let mut command = Command::new(&self.etcdctl);
         command.arg("--endpoints").arg(endpoints).args(["--command-timeout", "15s"]);
         if !self.plain {

@@ -6,9 +6,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use testbed::ports::free_url;
+use testbed::process::ChildGuard;
 
 use crate::api::Api;
-use crate::host::{ChildGuard, free_url};
 use crate::programs;
 use crate::scenario::eventually;
 

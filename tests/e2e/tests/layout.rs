@@ -27,6 +27,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "store",
         &["store-api", "store-env", "store-mvcc", "store-sled", "store-backup", "store-etcd", "store-raft"],
     ),
+    ("succession", &[]),
+    ("lease-duties", &["store-api"]),
     ("resources", &[]),
     ("endpoints", &["component-base"]),
     ("apimachinery", &["resources"]),
@@ -43,6 +45,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kubeconfig", &[]),
     ("identity", &["resources", "auth", "cel", "kubeconfig"]),
     ("client", &["resources"]),
+    ("cluster-probes", &[]),
     ("network", &[]),
     ("fencing", &[]),
     ("scheduler", &["resources", "cel", "client"]),
@@ -50,18 +53,32 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("problem-detector", &["client", "network"]),
     ("kubelet", &["client", "fencing", "network", "problem-detector"]),
     ("proxy", &["client", "network"]),
+    ("rest", &["kubeconfig"]),
     // Checks and merges manifests with the schemas of the built-in kinds.
-    ("ctl", &["resources", "apimachinery", "kinds", "kubeconfig", "client"]),
+    ("ctl", &["resources", "apimachinery", "kinds", "kubeconfig", "rest", "client"]),
     // Links neither the API server nor an agent, so that it compiles in parallel with them.
     (
         "cluster",
-        &["store", "apimachinery", "auth", "admission", "registry", "client", "fencing", "network", "ctl"],
+        &[
+            "store",
+            "succession",
+            "apimachinery",
+            "auth",
+            "admission",
+            "registry",
+            "client",
+            "fencing",
+            "network",
+            "rest",
+        ],
     ),
     (
         "master",
         &[
             "cluster",
             "store",
+            "succession",
+            "lease-duties",
             "apimachinery",
             "kinds",
             "auth",
@@ -79,14 +96,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("worker", &["cluster", "store", "auth", "client", "fencing", "kubelet", "network", "proxy"]),
     ("redact", &[]),
-    ("doctor", &["cluster", "redact", "client", "network", "problem-detector", "proxy"]),
+    ("doctor", &["cluster", "redact", "rest", "client", "network", "problem-detector", "proxy"]),
     // Depends on `master`, so no master can link the rollback (ADR 27).
     (
         "envtest",
         &[
             "master",
             "cluster",
-            "ctl",
             "store-api",
             "store-mvcc",
             "apimachinery",
@@ -103,7 +119,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("etcdmain", &["cluster", "store"]),
     ("local", &["cluster", "store", "registry", "kubelet", "network", "problem-detector", "proxy"]),
-    ("model", &["store-api", "store-env", "store-election", "fencing"]),
+    ("model", &["store-api", "store-env", "store-election", "succession", "fencing"]),
     ("checker", &[]),
     ("sim", &["store-api", "store-probes", "store-env", "store-log", "store-mvcc", "store-raft", "checker"]),
     (
@@ -121,15 +137,15 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "apiserver",
         ],
     ),
-    ("drill", &["kubeconfig", "redact", "client", "network", "checker"]),
-    ("e2e", &["client", "network", "checker"]),
-    // Watches a member's directory for a snapshot in progress, runs the agents of hollow nodes, and slows down disks
-    // as drills do.
-    ("bench", &["kubeconfig", "client", "drill", "kubelet", "proxy", "store-raft"]),
+    ("testbed", &["client", "network"]),
+    ("drill", &["rest", "testbed", "kubeconfig", "redact", "client", "network", "checker"]),
+    ("e2e", &["rest", "testbed", "client", "network", "checker"]),
+    // Watches a member's directory for a snapshot in progress, and runs the agents of hollow nodes.
+    ("bench", &["kubeconfig", "client", "testbed", "kubelet", "proxy", "store-raft"]),
 ];
 
 /// Leaf crates with shared mechanisms or types, which any other crate may use.
-const FOUNDATIONS: &[&str] = &["component-base", "transport", "endpoints"];
+const FOUNDATIONS: &[&str] = &["component-base", "transport", "endpoints", "cluster-probes"];
 
 /// Large external dependencies and the only crates that may use each.
 const EXCLUSIVE: &[(&str, &str)] = &[
@@ -189,6 +205,12 @@ fn crate_dependencies_follow_the_architecture() -> Result<()> {
             wrong.push(format!(
                 "{crate_name} runs in clusters, so it must not depend on the test tool {tool}"
             ));
+        }
+    }
+    // Only the binary and the test tools may link `ctl`, so no server reaches it through another crate.
+    for (crate_name, named) in &names {
+        if named.contains("ctl") && crate_name != "xebec" && !test_tools.contains(crate_name) {
+            wrong.push(format!("{crate_name} must use `rest`, not the command-line client `ctl`"));
         }
     }
     for internal in names["xebec"].iter().filter(|name| name.starts_with("store-")) {

@@ -1,13 +1,12 @@
-//! The store members that `xebec jepsen` starts. Xebec and etcd take the same flags.
+//! The store members of `xebec jepsen`, and how they recover from faults.
 //!
 //! A member may exit only when it is stopped, or with an [`Excuse`]. Any other exit, also that of a restart, ends the run
 //! with a violation.
 
-use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,28 +15,28 @@ use anyhow::{Context, Result, bail, ensure};
 use checker::{Finding, Verdict};
 use etcd_client::Client as Etcd;
 use futures::future::{join_all, try_join_all};
-use network::{Links, Namespace};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use tokio::net::TcpListener;
+use testbed::clock::Clocks;
+use testbed::peer_links::PeerLinks;
+use testbed::power;
+use testbed::process;
+use testbed::store::{ClusterState, Member, Network, Program, initial_cluster, name};
 use tokio::task::JoinSet;
 
 use super::client::{Shared, attempt, connect};
 use super::watchers::leads;
-use crate::nemesis::power::Durable;
-use crate::nemesis::process::{self, Clocks, DiskFault};
+use crate::local::LocalProcesses;
 use crate::nemesis::{Excuse, Link, RESTART_WAIT, Target};
-use crate::peer_links::{PeerLinks, forward_clients};
+use crate::place::Processes;
 use crate::recorder::wait_until;
 
-const CLIENT_PORT: u16 = 2379;
-const PEER_PORT: u16 = 2380;
 /// How often a member with damaged data may refuse to start before it is replaced.
 const DAMAGED_STARTS_MAX: u32 = 3;
-/// How long members keep writing before a power cut, while none of their syncs returns.
-const UNSYNCED_TIME: Duration = Duration::from_millis(300);
+/// How much of a log an error shows.
+const LOG_LINES: usize = 5;
 /// The workloads' writes rarely span two sectors, so further clients write values of this size around a power cut.
 const TORN_VALUE_BYTES: usize = 2 << 10;
 /// The number of such clients per member, and their head start, with which most syncs include one of their writes.
@@ -46,53 +45,40 @@ const TORN_HEAD_START: Duration = Duration::from_millis(100);
 
 /// How members are run.
 pub(super) struct Setup {
-    binary: PathBuf,
-    is_etcd: bool,
+    pub(super) program: Program,
     count: usize,
-    /// Flags in addition to names, addresses and directories.
-    pub(super) flags: &'static [&'static str],
     pub(super) skews_clocks: bool,
-    /// The time that is added to every sync.
-    pub(super) fsync_delay: Duration,
 }
 
 impl Setup {
     /// Describes `count` members with default settings.
     pub(super) fn new(binary: &Path, is_etcd: bool, count: usize) -> Setup {
-        let binary = binary.to_owned();
-        Setup { binary, is_etcd, count, flags: &[], skews_clocks: false, fsync_delay: Duration::ZERO }
+        let mut program = Program::new(binary, is_etcd);
+        program.is_detached = true;
+        Setup { program, count, skews_clocks: false }
     }
 }
 
-#[derive(Default)]
+/// A member, and what the run has done to it.
 struct Process {
-    child: Option<Child>,
-    /// The signal with which the child was stopped.
+    member: Member,
+    /// The signal with which the process was stopped.
     signal: Option<Signal>,
     excuse: Option<Excuse>,
-    /// Whether the member was added to a running cluster.
-    has_rejoined: bool,
+    state: ClusterState,
     is_wiped: bool,
     /// The number of starts since the cluster was last healthy.
     starts: u32,
 }
 
 impl Process {
-    fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // The process may already have exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+    fn new(member: Member) -> Process {
+        Process { member, signal: None, excuse: None, state: ClusterState::New, is_wiped: false, starts: 0 }
     }
 
-    fn is_running(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
-    }
-
-    /// Returns the status with which the child has exited, unless that was expected.
+    /// Returns the status with which the process has exited, unless that was expected.
     fn unexpected_exit(&mut self) -> Option<ExitStatus> {
-        let status = self.child.as_mut()?.try_wait().ok()??;
+        let status = self.member.exit_status()?;
         // etcd raises SIGTERM again once it has shut down.
         let is_by_signal = self.signal.is_some_and(|signal| status.signal() == Some(signal as i32));
         let is_graceful = self.signal == Some(Signal::SIGTERM) && status.success();
@@ -103,31 +89,18 @@ impl Process {
 /// A cluster of store members. Torn down on drop.
 pub(super) struct Members {
     setup: Setup,
-    namespaces: Vec<Namespace>,
+    initial_cluster: String,
     processes: Mutex<Vec<Process>>,
     /// The number of processes that were started.
     starts: AtomicUsize,
     /// The first unexpected exit.
     violation: OnceLock<Verdict>,
-    links: PeerLinks,
     clocks: Option<Clocks>,
     pub(super) clients: Vec<Etcd>,
     /// The run whose revisions the compaction nemesis compacts.
     pub(super) run: OnceLock<Arc<Shared>>,
-    proxies: JoinSet<()>,
-    dir: tempfile::TempDir,
-}
-
-fn address(member: usize, port: u16) -> SocketAddr {
-    (Ipv4Addr::new(127, 0, 0, member as u8 + 1), port).into()
-}
-
-fn url(member: usize, port: u16) -> String {
-    format!("http://{}", address(member, port))
-}
-
-fn name(member: usize) -> String {
-    format!("m{}", member + 1)
+    network: Network,
+    _dir: tempfile::TempDir,
 }
 
 impl Members {
@@ -140,38 +113,25 @@ impl Members {
     }
 
     /// Creates the network, but starts no member.
-    pub(super) async fn create(setup: Setup) -> Result<Members> {
+    pub(super) async fn create(mut setup: Setup) -> Result<Members> {
         let dir = tempfile::Builder::new().prefix("xebec-jepsen-").tempdir()?;
-        let (count, skews_clocks) = (setup.count, setup.skews_clocks);
-        let mut members = Members {
+        let clocks = setup.skews_clocks.then(|| Clocks::build(dir.path())).transpose()?;
+        if let Some(clocks) = &clocks {
+            setup.program.env = clocks.env();
+        }
+        let (network, members) = Network::create(dir.path(), setup.count).await?;
+        Ok(Members {
             setup,
+            initial_cluster: initial_cluster(&members),
+            processes: Mutex::new(members.into_iter().map(Process::new).collect()),
             starts: AtomicUsize::new(0),
             violation: OnceLock::new(),
-            namespaces: Vec::new(),
-            processes: Mutex::new((0..count).map(|_| Process::default()).collect()),
-            links: PeerLinks::default(),
-            clocks: skews_clocks.then(|| Clocks::build(dir.path())).transpose()?,
-            clients: Vec::new(),
+            clocks,
+            clients: try_join_all(network.client_urls.iter().map(|url| connect(url))).await?,
             run: OnceLock::new(),
-            proxies: JoinSet::new(),
-            dir,
-        };
-        for member in 0..count {
-            members.namespaces.push(Namespace::create(&members.dir.path().join("netns"), &name(member))?);
-            Links::open(members.namespaces.last())?.up("lo").await?;
-        }
-        for (to, namespace) in members.namespaces.iter().enumerate() {
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-            members.clients.push(connect(&format!("http://{}", listener.local_addr()?)).await?);
-            members.proxies.spawn(forward_clients(listener, namespace.clone(), address(to, CLIENT_PORT)));
-            // A namespace has only a loopback interface, on which the proxy stands in for the other members.
-            let peer = address(to, PEER_PORT);
-            for from in (0..count).filter(|from| *from != to) {
-                let listener = members.namespaces[from].listen(peer).await?;
-                members.proxies.spawn(members.links.carry((from, to), listener, namespace.clone(), peer)?);
-            }
-        }
-        Ok(members)
+            network,
+            _dir: dir,
+        })
     }
 
     /// Fails if a member has exited unexpectedly.
@@ -183,7 +143,8 @@ impl Members {
                 None if process.starts > 0 => "failed to start",
                 _ => "exited by itself",
             };
-            let (what, log) = (format!("{} {event} ({status})", name(member)), self.log_tail(member));
+            let (what, log) =
+                (format!("{} {event} ({status})", name(member)), process.member.log_tail(LOG_LINES));
             self.violation.get_or_init(|| Verdict::violation(&what, &log));
             bail!("{what}; its log ends with:\n{log}");
         }
@@ -200,47 +161,16 @@ impl Members {
     }
 
     fn data_dir(&self, member: usize) -> PathBuf {
-        self.dir.path().join(name(member))
+        self.processes.lock()[member].member.data.clone()
     }
 
     fn log_tail(&self, member: usize) -> String {
-        let log = fs::read_to_string(self.data_dir(member).with_extension("log")).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(5)..].join("\n")
+        self.processes.lock()[member].member.log_tail(LOG_LINES)
     }
 
     fn spawn(&self, member: usize) -> Result<()> {
         let process = &mut self.processes.lock()[member];
-        let all: Vec<String> = (0..self.namespaces.len())
-            .map(|each| format!("{}={}", name(each), url(each, PEER_PORT)))
-            .collect();
-        let (client, peer) = (url(member, CLIENT_PORT), url(member, PEER_PORT));
-        let log =
-            File::options().create(true).append(true).open(self.data_dir(member).with_extension("log"))?;
-        let Setup { binary, is_etcd, flags, fsync_delay, .. } = &self.setup;
-        let mut command = if fsync_delay.is_zero() {
-            Command::new(binary)
-        } else {
-            process::on_slow_disk(binary, *fsync_delay)
-        };
-        command
-            .args((!is_etcd).then_some("store"))
-            .args(*flags)
-            .args(["--name", &name(member), "--initial-cluster", &all.join(",")])
-            .args(["--initial-cluster-state", if process.has_rejoined { "existing" } else { "new" }])
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer, "--data-dir"])
-            .arg(self.data_dir(member))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .process_group(0);
-        if let Some(clocks) = &self.clocks {
-            clocks.preload(&mut command);
-        }
-        let child = self.namespaces[member].run(|| command.spawn())?;
-        process.child =
-            Some(child.with_context(|| format!("failed to start {}", command.get_program().display()))?);
+        process.member.start(&self.setup.program, &self.initial_cluster, process.state)?;
         process.signal = None;
         process.excuse.take_if(|excuse| *excuse == Excuse::DiskErrors);
         process.starts += 1;
@@ -268,8 +198,8 @@ impl Members {
 
     /// Tries to remove a wiped member and add it again. Returns `None` if it has to be repeated.
     async fn replace(&self, member: usize) -> Option<()> {
-        let (mut etcd, peer) =
-            (self.clients[(member + 1) % self.clients.len()].clone(), url(member, PEER_PORT));
+        let mut etcd = self.clients[(member + 1) % self.clients.len()].clone();
+        let peer = self.processes.lock()[member].member.peer_url.clone();
         let list = attempt(etcd.member_list()).await?;
         match list.members().iter().find(|listed| listed.peer_urls().contains(&peer)) {
             // An earlier attempt has added it.
@@ -284,7 +214,7 @@ impl Members {
     async fn revive(&self, member: usize) -> Result<()> {
         let (is_running, is_wiped, starts) = {
             let process = &mut self.processes.lock()[member];
-            (process.is_running(), process.is_wiped, process.starts)
+            (process.member.is_running(), process.is_wiped, process.starts)
         };
         if is_running {
             return Ok(());
@@ -294,7 +224,11 @@ impl Members {
             if self.replace(member).await.is_none() || self.await_others(member).await.is_none() {
                 return Ok(());
             }
-            self.processes.lock()[member] = Process { has_rejoined: true, ..Process::default() };
+            let process = &mut self.processes.lock()[member];
+            process.state = ClusterState::Existing;
+            process.excuse = None;
+            process.is_wiped = false;
+            process.starts = 0;
         } else if starts >= DAMAGED_STARTS_MAX {
             // A member that detects damage refuses to start, and an operator would replace it.
             if let Some(run) = self.run.get() {
@@ -310,26 +244,31 @@ impl Members {
     }
 }
 
+impl LocalProcesses for Members {
+    fn pid(&self, member: usize) -> Result<Pid> {
+        self.processes.lock()[member].member.pid()
+    }
+
+    fn wal_dir(&self, member: usize) -> Result<PathBuf> {
+        Ok(self.data_dir(member).join(if self.setup.program.is_etcd { "member/wal" } else { "log" }))
+    }
+
+    fn clocks(&self) -> Option<&Clocks> {
+        self.clocks.as_ref()
+    }
+}
+
 impl Target for Members {
     const STALLS_BOTH_WAYS: bool = false;
     /// The default of `--max-request-bytes`, less room for the key and the headers.
     const VALUE_BYTES_MAX: usize = (1536 << 10) - 256;
 
     fn names(&self) -> Vec<String> {
-        (0..self.namespaces.len()).map(name).collect()
+        (0..self.setup.count).map(name).collect()
     }
 
-    fn pid(&self, member: usize) -> Result<Pid> {
-        let id = self.processes.lock()[member].child.as_ref().map(Child::id);
-        Ok(Pid::from_raw(id.with_context(|| format!("{} is not running", name(member)))?.cast_signed()))
-    }
-
-    fn wal_dir(&self, member: usize) -> Result<PathBuf> {
-        Ok(self.data_dir(member).join(if self.setup.is_etcd { "member/wal" } else { "log" }))
-    }
-
-    fn clocks(&self) -> Option<&Clocks> {
-        self.clocks.as_ref()
+    fn processes(&self) -> Result<&dyn Processes> {
+        Ok(self)
     }
 
     async fn stop(&self, member: usize, signal: Signal) -> Result<()> {
@@ -340,9 +279,7 @@ impl Target for Members {
 
     fn start(&self, member: usize) -> Result<()> {
         // The process has ended, but a tracer may not have released it yet.
-        if let Some(child) = &mut self.processes.lock()[member].child {
-            child.wait()?;
-        }
+        self.processes.lock()[member].member.wait()?;
         self.check_exits()?;
         self.spawn(member)
     }
@@ -364,19 +301,9 @@ impl Target for Members {
             });
         }
         tokio::time::sleep(TORN_HEAD_START).await;
-        try_join_all(pids.iter().copied().map(process::pause)).await?;
-        // The tracers attach while the files are copied, which keeps the pause short.
-        let copy = |member| Durable::copy(&self.data_dir(member));
-        let copies = async { members.clone().map(copy).collect::<Result<Vec<_>>>() };
-        let (hung, disks) =
-            tokio::try_join!(try_join_all(pids.iter().copied().map(DiskFault::hang)), copies)?;
-        pids.iter().try_for_each(|pid| process::signal(*pid, Signal::SIGCONT))?;
-        tokio::time::sleep(UNSYNCED_TIME).await;
-        // The syncs are released only once no member can act on their return.
-        pids.iter().try_for_each(|pid| process::signal(*pid, Signal::SIGKILL))?;
+        let dirs: Vec<PathBuf> = members.clone().map(|member| self.data_dir(member)).collect();
         self.processes.lock().iter_mut().for_each(|process| process.signal = Some(Signal::SIGKILL));
-        drop(hung);
-        try_join_all(pids.iter().copied().map(process::await_exit)).await?;
+        let disks = power::cut(&pids, &dirs).await?;
         let mut losses = Vec::new();
         for (member, disk) in members.zip(disks) {
             let (lost, unsynced) = disk.tear(random)?;
@@ -386,7 +313,7 @@ impl Target for Members {
     }
 
     async fn partition(&self, links: &[Link]) -> Result<()> {
-        self.links.change(|conditions| conditions.blocked = links.to_vec());
+        self.network.links.change(|conditions| conditions.blocked = links.to_vec());
         Ok(())
     }
 
@@ -400,7 +327,7 @@ impl Target for Members {
     }
 
     fn links(&self) -> Result<&PeerLinks> {
-        Ok(&self.links)
+        Ok(&self.network.links)
     }
 
     async fn write_large(&self, member: usize, value: Vec<u8>) -> bool {
@@ -426,15 +353,15 @@ impl Target for Members {
     async fn wipe(&self, member: usize) -> Result<()> {
         self.check_exits()?;
         let process = &mut self.processes.lock()[member];
-        process.kill();
+        process.member.kill();
         process.is_wiped = true;
-        Ok(fs::remove_dir_all(self.data_dir(member))?)
+        Ok(fs::remove_dir_all(&process.member.data)?)
     }
 
     async fn recover(&self, limit: Duration) -> Result<bool> {
         let deadline = tokio::time::Instant::now() + limit;
         while tokio::time::Instant::now() < deadline {
-            for member in 0..self.namespaces.len() {
+            for member in 0..self.setup.count {
                 self.revive(member).await?;
             }
             if self.all_serve().await {
@@ -447,15 +374,5 @@ impl Target for Members {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(false)
-    }
-}
-
-impl Drop for Members {
-    fn drop(&mut self) {
-        self.processes.lock().iter_mut().for_each(Process::kill);
-        for namespace in &self.namespaces {
-            // `Drop` cannot report an error.
-            let _ = namespace.delete();
-        }
     }
 }

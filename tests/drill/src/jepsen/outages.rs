@@ -17,6 +17,7 @@ use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use testbed::peer_links::Bandwidth;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout};
 
@@ -24,7 +25,6 @@ use super::client::attempt;
 use super::members::{Members, Setup};
 use crate::nemesis::Target;
 use crate::nemesis::large_values::incompressible;
-use crate::peer_links::Bandwidth;
 use crate::recorder::{Printer, interrupted, wait_until};
 
 const MEMBERS: usize = 3;
@@ -228,7 +228,7 @@ fn run_row(options: &Options, condition: Condition, etcd: Option<&PathBuf>, prin
     let mut delay = Duration::ZERO;
     let mut bandwidth = None;
     match condition {
-        Condition::Fsync(time) => setup.fsync_delay = time,
+        Condition::Fsync(time) => setup.program.fsync_delay = time,
         Condition::RoundTrip(time) => delay = time / 2,
         Condition::Bandwidth(mbit) => bandwidth = Some(Bandwidth { members: (0..MEMBERS).collect(), mbit }),
     }

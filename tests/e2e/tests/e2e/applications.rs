@@ -7,9 +7,10 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use e2e::host::{Bridge, ChildGuard, Host};
 use e2e::{Kubectl, Scenario, eventually, is_acceptance, note};
 use serde_json::json;
+use testbed::lan::{Bridge, Host};
+use testbed::process::ChildGuard;
 
 use crate::fixtures::{SOON, create_namespace, fetch, server, shared};
 

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::{binary, run};
-use e2e::host::ChildGuard;
 use e2e::store::StoreCluster;
 use e2e::{Scenario, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use testbed::process::ChildGuard;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "benchmarks::own_store", run: own_store },
@@ -118,7 +118,7 @@ fn three_hosts() -> Result<()> {
     for expected in ["fsync on b ", "round trip, b to 127.0.0.3", "on 3 member(s)", "too short to rely on"] {
         ensure!(output.out.contains(expected), "no {expected:?} in {output:?}");
     }
-    ensure!((report(dir, "hardware")?["nodes"] == 0) == (output.code == 1), "{output:?}");
+    ensure!(report(dir, "hardware")?["suitable"] == (output.code == 0), "{output:?}");
     ensure!(fs::read_dir(dir.join("disk"))?.count() == 0, "files were left behind");
     Ok(())
 }

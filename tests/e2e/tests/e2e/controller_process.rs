@@ -185,7 +185,7 @@ fn hung_files() -> Result<()> {
     replace_with_fifo(&audit_path)?;
     let mut audit_log = File::options().read(true).write(true).open(&audit_path)?;
     audit_log.write_all(&vec![b'\n'; PIPE_BYTES])?;
-    let cluster = Cluster::found_in(&dir);
+    let cluster = Cluster::found_in(&dir)?;
     let mut up = Command::new(binary()?);
     up.args(["up", "--detach", "--audit-log"]).args(FLAGS).arg("--dir").arg(&dir);
     let output = up.env("XEBEC_BACKUP_DIR", &backups).env("XEBEC_BACKUP_INTERVAL", "1s").output()?;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::binary;
-use e2e::host::{Bridge, ChildGuard, Host, ip, pause};
+use e2e::host::{ip, pause};
 use e2e::registry::Registry;
 use e2e::{
     Cluster, Kubectl, Output, Scenario, eventually, is_acceptance, note, p50_and_max, rounds, scaled_timeout,
@@ -21,6 +21,8 @@ use e2e::{
 use network::namespace::DEFAULT_DIR;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
+use testbed::lan::{Bridge, Host};
+use testbed::process::ChildGuard;
 
 use crate::fixtures::pod;
 

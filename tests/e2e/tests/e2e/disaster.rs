@@ -151,7 +151,7 @@ fn lose_and_restore(masters: &mut Masters) -> Result<()> {
 fn local_cluster_lost() -> Result<()> {
     let tmp = tempfile::tempdir()?;
     let (dir, file) = (tmp.path().join("cluster"), tmp.path().join("backup").display().to_string());
-    let (cluster, flags) = (Cluster::found_in(&dir), ["--masters", "1", "--workers", "1"]);
+    let (cluster, flags) = (Cluster::found_in(&dir)?, ["--masters", "1", "--workers", "1"]);
     let key = recovery_key(&cluster.start(&flags)?)?;
     cluster.kubectl()?.ok(&["create", "secret", "generic", "kept", "--from-literal", "a=b"])?;
     let shown = dir.display().to_string();

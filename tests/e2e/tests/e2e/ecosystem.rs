@@ -12,10 +12,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use e2e::host::ChildGuard;
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually, note, p50_and_max};
 use http::Method;
 use serde_json::{Map, Value, json};
+use testbed::process::ChildGuard;
 
 use crate::fixtures::{
     TIMEOUT, create_namespace, expect_rejection, get, manifests, object, server, shared, testdata,

@@ -11,10 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::api::Api;
 use e2e::binary::{binary, run, xebec};
-use e2e::host::{ChildGuard, free_url};
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually, upstream};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use testbed::ports::free_url;
+use testbed::process::ChildGuard;
 
 use crate::fixtures::{fetch, get, wait_for_value};
 

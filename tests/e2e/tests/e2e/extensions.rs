@@ -13,10 +13,10 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use e2e::binary::xebec;
-use e2e::host::ChildGuard;
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually};
 use http::request::Parts;
 use serde_json::{Value, json};
+use testbed::process::ChildGuard;
 use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message};
 
 use self::backend::Backend;

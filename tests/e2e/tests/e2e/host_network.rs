@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::run;
-use e2e::host::{ChildGuard, Host};
 use e2e::{Cluster, Kubectl, Scenario, eventually, note, programs, scaled_timeout};
 use serde_json::json;
+use testbed::lan::Host;
+use testbed::process::ChildGuard;
 
 use crate::fixtures::{TIMEOUT, create_namespace, fetch, get, object, pod, wait_for_value};
 use crate::networking::routed::FarWorker;

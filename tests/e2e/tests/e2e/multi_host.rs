@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use e2e::binary::{binary, xebec};
-use e2e::host::{Bridge, ChildGuard, Host, simulate_power_loss};
+use e2e::host::simulate_power_loss;
 use e2e::leaks::ctr;
 use e2e::registry::Registry;
 use e2e::{Kubectl, Scenario, eventually};
 use network::namespace::DEFAULT_DIR;
 use serde_json::{Value, json};
+use testbed::lan::{Bridge, Host};
+use testbed::process::ChildGuard;
 
 use crate::fixtures::pod;
 

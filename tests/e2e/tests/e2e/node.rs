@@ -11,11 +11,12 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::binary;
-use e2e::host::{Bridge, ChildGuard, Host};
 use e2e::leaks::ctr;
 use e2e::registry::Registry;
 use e2e::{Kubectl, Output, Scenario, eventually, note, programs};
 use serde_json::json;
+use testbed::lan::{Bridge, Host};
+use testbed::process::ChildGuard;
 
 use crate::fixtures::{TIMEOUT, create_namespace, get, pod, server, wait_for_event, wait_for_value};
 

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use e2e::disk_image::DiskImage;
 use e2e::{Cluster, Scenario, eventually, note, rounds};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
+use testbed::disk_image::DiskImage;
+use testbed::process::compile_library;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -42,10 +42,8 @@ fn acknowledged_writes_survive() -> Result<()> {
 /// Proves that the test can fail, by turning `fdatasync` into a no-op.
 fn missing_fsync_is_detected() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (source, library) = (dir.path().join("nosync.c"), dir.path().join("nosync.so"));
-    std::fs::write(&source, "int fdatasync(int fd) { (void)fd; return 0; }\n")?;
-    let compiled = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
-    ensure!(compiled.context("failed to start cc")?.success(), "failed to compile the preload library");
+    let library = dir.path().join("nosync.so");
+    compile_library(&library, "int fdatasync(int fd) { (void)fd; return 0; }\n", &[])?;
     let Err(caught) = simulate_power_loss(1, Some(&library)) else {
         bail!("no data was lost although fdatasync was disabled: the power loss simulation is ineffective");
     };

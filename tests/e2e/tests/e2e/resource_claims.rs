@@ -5,9 +5,9 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use e2e::host::ChildGuard;
 use e2e::{Cluster, Kubectl, Scenario, eventually, note, upstream};
 use serde_json::{Value, json};
+use testbed::process::ChildGuard;
 
 use crate::fixtures::{
     TIMEOUT, create_namespace, expect_rejection, get, object, pod, shared_with, wait_for_event,

@@ -6,9 +6,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::{binary, target_dir};
-use e2e::host::ChildGuard;
 use e2e::{Cluster, Kubectl, Output, Scenario, eventually, note};
 use serde_json::json;
+use testbed::process::ChildGuard;
 
 use crate::fixtures::{TIMEOUT, create_namespace, get, object, pod, wait_for_event, wait_for_value};
 use crate::networking::routed::FarWorker;

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::{binary, xebec};
-use e2e::host::{ChildGuard, Host, ip};
+use e2e::host::ip;
 use e2e::{Cluster, Output, Scenario, eventually};
 use serde_json::Value;
+use testbed::lan::Host;
+use testbed::process::ChildGuard;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "startup_errors::port_in_use", run: port_in_use },

@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::disk_image::DiskImage;
 use e2e::store::StoreCluster;
 use e2e::store_load::Load;
 use e2e::{Scenario, eventually, note, rounds};
+use testbed::disk_image::DiskImage;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "store_faults::kills", run: kills },

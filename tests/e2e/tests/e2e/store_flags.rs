@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::binary::binary;
-use e2e::host::ChildGuard;
 use e2e::{Output, Scenario, eventually};
+use testbed::process::ChildGuard;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "store_flags::compose_files", run: compose_files },

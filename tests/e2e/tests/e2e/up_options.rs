@@ -114,7 +114,7 @@ fn without_root() -> Result<()> {
     ensure!(more.contains("workers require root"), "{more}");
 
     // Tears the cluster down on every exit path.
-    let cluster = Cluster::found_in(&dir.path().join("cluster"));
+    let cluster = Cluster::found_in(&dir.path().join("cluster"))?;
     let output = as_nobody(&["up", "--detach", "--dir", "cluster"])?.ok()?;
     ensure!(output.contains("masters only, because workers require root"), "{output}");
     let owner = fs::read_to_string(format!("/proc/{}/status", cluster.pid("master-1")?))?;

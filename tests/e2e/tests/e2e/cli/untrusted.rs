@@ -131,7 +131,7 @@ pub(super) fn cloned_repository() -> Result<()> {
 pub(super) fn recorded_cluster() -> Result<()> {
     let user = User::new()?;
     // Tears the cluster down on every exit path.
-    let cluster = Cluster::found_in(&user.path("repo/.xebec"));
+    let cluster = Cluster::found_in(&user.path("repo/.xebec"))?;
     user.xebec("up --detach --masters 1 --workers 0")?.ok()?;
     for dir in ["repo", "."] {
         user.xebec_in(dir, "get namespace default")?.ok()?;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::api::Api;
-use e2e::host::Bridge;
 use e2e::{Kubectl, eventually, note};
 use serde_json::Value;
+use testbed::lan::Bridge;
 
 use super::{BRIDGE, Machine, NETWORK, NODE_CONFIG, READY};
 

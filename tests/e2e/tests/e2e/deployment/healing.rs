@@ -5,9 +5,9 @@ use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use e2e::host::Bridge;
-use e2e::wall_clock::WallClock;
 use e2e::{Kubectl, eventually};
+use testbed::clock::Clocks;
+use testbed::lan::Bridge;
 
 use super::{BRIDGE, Machine, NETWORK, NODE_CONFIG, READY, write};
 
@@ -35,7 +35,7 @@ pub(super) fn wrong_clocks_and_a_new_address() -> Result<()> {
     let mut masters =
         [Machine::new("a", 1, config)?, Machine::new("b", 2, config)?, Machine::new("c", 3, config)?];
     let mut worker = Machine::new("w", 4, &format!("server: https://{NETWORK}.1:{PORT}\n{NODE_CONFIG}"))?;
-    let (clock, clock_of_c) = (WallClock::new(worker.root.path())?, WallClock::new(masters[2].root.path())?);
+    let (clock, clock_of_c) = (Clocks::build(worker.root.path())?, Clocks::build(masters[2].root.path())?);
     let clocks = [&clock, &clock, &clock_of_c];
 
     // The CAs are created hours ahead.

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use e2e::host::Bridge;
 use e2e::registry::Registry;
 use e2e::{Kubectl, eventually, is_acceptance};
 use serde_json::json;
+use testbed::lan::Bridge;
 
 use super::{BRIDGE, Machine, NETWORK, NODE_CONFIG, READY};
 use crate::fixtures::{TIMEOUT, object, pod};

@@ -82,7 +82,7 @@ pub(super) fn only_outside_addresses_are_proxied() -> Result<()> {
         anyhow::Ok(Output::from(command.args(args).output()?))
     };
     let (dir, with_proxy) = (temporary.path().join("cluster"), [("HTTPS_PROXY", proxy.url.as_str())]);
-    let cluster = Cluster::found_in(&dir);
+    let cluster = Cluster::found_in(&dir)?;
     xebec(
         &with_proxy,
         &["up", "--detach", "--masters=1", "--workers=1", &format!("--dir={}", dir.display())],

@@ -7,10 +7,11 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use e2e::binary::binary;
-use e2e::host::{Bridge, ChildGuard, Host};
 use e2e::{Kubectl, Output, eventually};
 use http::request::Parts;
 use serde_json::{Value, json};
+use testbed::lan::{Bridge, Host};
+use testbed::process::ChildGuard;
 
 use super::backend::Backend;
 use super::curl;

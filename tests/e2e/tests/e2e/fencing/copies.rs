@@ -9,9 +9,10 @@ use anyhow::{Context, Result, anyhow, ensure};
 use client::tls::ClientTls;
 use client::transport::request_once;
 use e2e::binary::{binary, run};
-use e2e::host::{ChildGuard, Host};
 use e2e::{Cluster, eventually};
 use serde_json::{Value, json};
+use testbed::lan::Host;
+use testbed::process::ChildGuard;
 
 use super::{FAILOVER, Fixture, OPT_IN, WRITER};
 use crate::fixtures::{TIMEOUT, get, pod, wait_for_event, wait_for_value};

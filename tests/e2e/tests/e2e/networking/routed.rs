@@ -6,9 +6,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::binary;
-use e2e::host::{Bridge, ChildGuard, Host, ip};
+use e2e::host::ip;
 use e2e::{Cluster, eventually};
 use serde_json::json;
+use testbed::lan::{Bridge, Host};
+use testbed::process::ChildGuard;
 
 use super::wait_for_reachability;
 use crate::fixtures::{TIMEOUT, create_namespace, get, object, pod, wait_for_value};

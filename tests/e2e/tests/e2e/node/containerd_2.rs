@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use e2e::host::ChildGuard;
 use e2e::{Kubectl, eventually, note, programs};
 use serde_json::{Value, json};
+use testbed::process::ChildGuard;
 
 use super::{READY, Site};
 use crate::fixtures::{TIMEOUT, create_namespace, get, pod, wait_for_value};

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use e2e::disk_image::DiskImage;
 use e2e::host::simulate_power_loss;
 use e2e::{Cluster, Kubectl, Output, eventually, note, rounds};
 use serde_json::json;
+use testbed::disk_image::DiskImage;
 
 use super::{READY, names_in};
 use crate::fixtures::{TIMEOUT, create_namespace, get, pod, wait_for_value};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::disk_image::DiskImage;
 use e2e::latency::with_latency_probe;
 use e2e::{Cluster, PodResources, eventually, is_acceptance, note};
 use serde_json::json;
+use testbed::disk_image::DiskImage;
 
 use super::{TIMEOUT, containers, delete_namespace, node_is_ready, pod};
 use crate::fixtures::create_namespace;

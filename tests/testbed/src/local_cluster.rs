@@ -17,10 +17,9 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::nemesis::Link;
+use crate::Link;
 use crate::peer_links::{MARK, PeerLinks};
-
-const PEER_PORT: u16 = 2380;
+use crate::store::PEER_PORT;
 
 /// A master or a worker.
 #[derive(Clone, Debug)]
@@ -39,13 +38,15 @@ pub struct LocalCluster {
     /// The cluster directory.
     pub dir: PathBuf,
     /// The ID, which names the cgroups of its pods.
-    pub(crate) id: String,
+    pub id: String,
+    /// The cluster's index on this host, which is part of its addresses and interface names.
+    pub number: u64,
     /// The masters, followed by the workers.
     pub nodes: Vec<Node>,
     /// The number of masters.
     pub masters: usize,
     /// The address that follows the lease holder.
-    pub(crate) virtual_ip: String,
+    pub virtual_ip: String,
     /// The nftables table that holds the partition rules.
     table: String,
 }
@@ -57,7 +58,8 @@ impl LocalCluster {
             format!("no `xebec up` cluster found in {}; specify its directory with --dir", dir.display())
         })?;
         let plan: Value = serde_json::from_slice(&text)?;
-        let bridge = format!("xebec{}", plan["number"]);
+        let number = plan["number"].as_u64().context("cluster.json: the number is missing")?;
+        let bridge = format!("xebec{number}");
         let node = |node: &Value, is_master: bool| {
             let name = node["name"].as_str()?.to_owned();
             let address = |field: &str| node[field].as_str()?.parse().ok();
@@ -76,14 +78,16 @@ impl LocalCluster {
         Ok(LocalCluster {
             dir: dir.to_owned(),
             id: plan["id"].as_str().context("cluster.json: the ID is missing")?.to_owned(),
+            number,
             nodes,
             masters: all("masters").count(),
-            virtual_ip: format!("10.89.{}.100", plan["number"]),
+            virtual_ip: format!("10.89.{number}.100"),
             table: nft::partition_table(&bridge),
         })
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
+    /// Returns the names of the nodes.
+    pub fn names(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.name.clone()).collect()
     }
 
@@ -102,7 +106,7 @@ impl LocalCluster {
     }
 
     /// Returns the contents of a file in the PKI directory.
-    pub(crate) fn pem(&self, name: &str) -> Result<String> {
+    pub fn pem(&self, name: &str) -> Result<String> {
         let path = self.dir.join("pki").join(name);
         fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))
     }
@@ -115,12 +119,13 @@ impl LocalCluster {
         })
     }
 
-    pub(crate) fn node_dir(&self, node: usize) -> PathBuf {
+    /// Returns a node's own directory.
+    pub fn node_dir(&self, node: usize) -> PathBuf {
         self.dir.join(if node < self.masters { "masters" } else { "workers" }).join(&self.nodes[node].name)
     }
 
     /// Opens a node's network namespace, unless it shares the host's.
-    pub(crate) fn namespace(&self, node: usize) -> Result<Option<Namespace>> {
+    pub fn namespace(&self, node: usize) -> Result<Option<Namespace>> {
         let Some(name) = &self.nodes[node].namespace else { return Ok(None) };
         Ok(Some(Namespace::open(&Path::new(DEFAULT_DIR).join(name))?))
     }
@@ -135,16 +140,27 @@ impl LocalCluster {
         namespace.run(find)?.with_context(|| format!("{} has no eth0", self.nodes[node].name)).map(Some)
     }
 
-    pub(crate) fn pid(&self, node: usize) -> Result<Pid> {
-        let path = self.node_dir(node).join("pid");
-        let text =
-            fs::read_to_string(&path).with_context(|| format!("{} is not running", self.nodes[node].name))?;
-        Ok(Pid::from_raw(text.trim().parse().context("invalid PID file")?))
+    /// Returns the process that the supervisor last started for a node.
+    pub fn pid(&self, node: usize) -> Result<Pid> {
+        read_pid(&self.node_dir(node).join("pid"), &self.nodes[node].name)
+    }
+
+    /// Returns the process of the node called `name`, or of the `supervisor`.
+    pub fn pid_of(&self, name: &str) -> Result<Pid> {
+        if name == "supervisor" {
+            return read_pid(&self.dir.join("supervisor.pid"), name);
+        }
+        self.pid(self.index(name)?)
+    }
+
+    /// Returns a worker's runtime directory, which does not survive a reboot.
+    pub fn run_dir(&self, worker: &str) -> PathBuf {
+        Path::new("/run/xebec").join(&self.id).join(worker)
     }
 
     /// Redirects the traffic between the masters through `links` for the rest of the cluster's life, and returns the
     /// tasks that carry it. The proxy connects from the sender's namespace, so partitions still apply.
-    pub(crate) async fn redirect_peers(&self, links: &PeerLinks) -> Result<JoinSet<()>> {
+    pub async fn redirect_peers(&self, links: &PeerLinks) -> Result<JoinSet<()>> {
         const TABLE: &str = "ip xebec-drill-links";
         let mut tasks = JoinSet::new();
         for from in 0..self.masters {
@@ -206,6 +222,11 @@ impl LocalCluster {
         }
         Ok(())
     }
+}
+
+fn read_pid(file: &Path, name: &str) -> Result<Pid> {
+    let text = fs::read_to_string(file).with_context(|| format!("{name} is not running"))?;
+    Ok(Pid::from_raw(text.trim().parse().context("invalid PID file")?))
 }
 
 /// What one network namespace drops.

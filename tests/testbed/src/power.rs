@@ -10,12 +10,19 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::try_join_all;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
+use crate::disk::DiskFault;
+use crate::process::{self, Pid, Signal};
+
+/// How long processes keep writing before a power cut, while none of their syncs returns.
+const UNSYNCED_TIME: Duration = Duration::from_millis(300);
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 /// How much of each file can lose writes. Copying all of the preallocated WAL segments would pause the members for
@@ -23,10 +30,25 @@ const SECTOR_BYTES: usize = 512;
 const COPIED_BYTES: u64 = 8 << 20;
 
 /// The contents of a data directory that are taken to be on the disk.
-pub(crate) struct Durable {
+pub struct Durable {
     dir: PathBuf,
     /// By inode, which follows a rename. The open file keeps the number from being reused.
     files: BTreeMap<u64, (File, Vec<u8>)>,
+}
+
+/// Kills processes amid unsynced writes. Returns the state of each of `dirs`, for [`Durable::tear`].
+pub async fn cut(pids: &[Pid], dirs: &[PathBuf]) -> Result<Vec<Durable>> {
+    try_join_all(pids.iter().copied().map(process::pause)).await?;
+    // The tracers attach while the files are copied, which keeps the pause short.
+    let copies = async { dirs.iter().map(|dir| Durable::copy(dir)).collect::<Result<Vec<_>>>() };
+    let (hung, disks) = tokio::try_join!(try_join_all(pids.iter().copied().map(DiskFault::hang)), copies)?;
+    pids.iter().try_for_each(|pid| process::signal(*pid, Signal::SIGCONT))?;
+    tokio::time::sleep(UNSYNCED_TIME).await;
+    // The syncs are released only once no process can act on their return.
+    pids.iter().try_for_each(|pid| process::signal(*pid, Signal::SIGKILL))?;
+    drop(hung);
+    try_join_all(pids.iter().copied().map(process::await_exit)).await?;
+    Ok(disks)
 }
 
 fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
@@ -54,7 +76,7 @@ fn read(path: &Path) -> Result<(u64, File, Vec<u8>)> {
 
 impl Durable {
     /// Copies the files in `dir`, whose owner must be paused.
-    pub(crate) fn copy(dir: &Path) -> Result<Durable> {
+    fn copy(dir: &Path) -> Result<Durable> {
         let mut files = BTreeMap::new();
         for path in files_in(dir)? {
             let (inode, file, contents) = read(&path)?;
@@ -65,7 +87,7 @@ impl Durable {
 
     /// Undoes the writes to some of the sectors that have changed since the copy. Returns the number of sectors that
     /// were lost, and of those that had changed.
-    pub(crate) fn tear(mut self, random: &mut StdRng) -> Result<(usize, usize)> {
+    pub fn tear(mut self, random: &mut StdRng) -> Result<(usize, usize)> {
         let mut unsynced = Vec::new();
         for path in files_in(&self.dir)? {
             let (inode, _, now) = read(&path)?;

@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::LocalCluster;
-use crate::nemesis::process;
+use crate::process;
 
 /// Returns a file of a process, or nothing if that has exited.
 fn read(pid: Pid, file: &str) -> String {
@@ -18,7 +18,7 @@ fn read(pid: Pid, file: &str) -> String {
 
 impl LocalCluster {
     /// Keeps the supervisor from starting a node again until the result is dropped, or this process dies.
-    pub(crate) fn hold(&self, node: usize) -> Result<File> {
+    pub fn hold(&self, node: usize) -> Result<File> {
         let path = self.node_dir(node).join("hold");
         let file = File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
         file.lock_shared()?;
@@ -36,7 +36,7 @@ impl LocalCluster {
     }
 
     /// Returns the UIDs of the pods that have a live process besides their sandbox.
-    pub(crate) fn running_pods(&self) -> Vec<String> {
+    pub fn running_pods(&self) -> Vec<String> {
         let mut commands: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for pid in process::all() {
             let Some((_, uid)) = self.pod_of(pid) else { continue };
@@ -51,7 +51,7 @@ impl LocalCluster {
     }
 
     /// Kills what would die with a node's host: its pods, and everything in its network namespace.
-    pub(crate) fn kill_host(&self, node: usize) -> Result<()> {
+    pub fn kill_host(&self, node: usize) -> Result<()> {
         let namespace = self.namespace(node)?.context("the node shares this host's network")?;
         let inode = fs::metadata(namespace.path())?.ino();
         for pid in process::all() {

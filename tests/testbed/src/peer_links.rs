@@ -2,7 +2,7 @@
 //!
 //! The proxy knows the sender of every byte, so it can delay, hold or slow down one direction of a link without kernel
 //! support. It never changes or drops bytes, and keeps the order within a connection. Bytes that were held back arrive
-//! later, as retransmissions would. This module moves the bytes; [`conditions`] decides when they arrive.
+//! later, as retransmissions would. This module moves the bytes; [`Conditions`] decides when they arrive.
 
 mod conditions;
 #[cfg(test)]
@@ -21,9 +21,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-pub(crate) use self::conditions::{Bandwidth, Conditions};
-use self::conditions::{CHUNK_BYTES, SEGMENT_BYTES, Transit};
-use crate::nemesis::Link;
+pub use self::conditions::{Bandwidth, ChunkState, Conditions, Transit};
+use self::conditions::{CHUNK_BYTES, SEGMENT_BYTES};
+use crate::Link;
 
 /// The firewall mark of the proxy's own connections, which must not be redirected to it again.
 pub(crate) const MARK: u32 = 0x10;
@@ -36,16 +36,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The links between the members of one cluster. Clones share their state.
 #[derive(Clone, Default)]
-pub(crate) struct PeerLinks(watch::Sender<Conditions>);
+pub struct PeerLinks(watch::Sender<Conditions>);
 
 impl PeerLinks {
     /// Changes the conditions, also for the bytes that are in flight.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Conditions)) {
+    pub fn change(&self, change: impl FnOnce(&mut Conditions)) {
         self.0.send_modify(change);
     }
 
     /// Updates the queues and counters of the links, which wakes no connection.
-    pub(crate) fn account<T>(&self, update: impl FnOnce(&mut Conditions) -> T) -> T {
+    pub fn account<T>(&self, update: impl FnOnce(&mut Conditions) -> T) -> T {
         let mut result = None;
         self.0.send_if_modified(|conditions| {
             result = Some(update(conditions));
@@ -55,7 +55,7 @@ impl PeerLinks {
     }
 
     /// Returns a task that forwards connections over `link` to the address `to` in `namespace`.
-    pub(crate) fn carry(
+    pub fn carry(
         &self,
         link: Link,
         listener: TcpListener,

@@ -8,8 +8,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use crate::coverage::State;
-use crate::nemesis::Link;
+use crate::Link;
 
 /// The most bytes that cross a link as one unit.
 pub(super) const CHUNK_BYTES: usize = 16 << 10;
@@ -21,16 +20,33 @@ const HEADER_BYTES: usize = 66;
 const TAIL_MIN: Duration = Duration::from_millis(5);
 const TAIL_MAX: Duration = Duration::from_secs(10);
 
+/// What a fault did to a chunk. A chunk is what the proxy has read at once, usually one message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ChunkState {
+    /// The heavy tail delayed a chunk by at least a second.
+    DelayedOneSecond,
+    /// The heavy tail delayed a chunk by at least five seconds.
+    DelayedFiveSeconds,
+    /// A connection that was held delivered again.
+    Released,
+    /// The same, while later bytes stayed held.
+    ReleasedInStage,
+    /// A chunk waited behind another for a thin link.
+    Queued,
+}
+
 /// A limit on what some members can send and receive. All connections of a member share it, to whichever peer.
 #[derive(Clone, Debug)]
-pub(crate) struct Bandwidth {
-    pub(crate) members: Vec<usize>,
-    pub(crate) mbit: NonZeroU32,
+pub struct Bandwidth {
+    /// The members that are limited.
+    pub members: Vec<usize>,
+    /// The limit in each direction, in Mbit/s.
+    pub mbit: NonZeroU32,
 }
 
 impl Bandwidth {
     /// Returns the time for which `bytes` and their headers occupy a link.
-    pub(crate) fn time_for(&self, bytes: usize) -> Duration {
+    pub fn time_for(&self, bytes: usize) -> Duration {
         let bits = 8 * (bytes + bytes.div_ceil(SEGMENT_BYTES) * HEADER_BYTES);
         Duration::from_micros(bits as u64) / self.mbit.get()
     }
@@ -45,29 +61,30 @@ enum Bottleneck {
 
 /// A chunk of bytes on its way.
 #[derive(Clone, Copy)]
-pub(super) struct Transit {
+pub struct Transit {
     link: Link,
     pub(super) sent: Instant,
     /// The time at which its last byte has passed the bottleneck, if there is one.
-    pub(super) departs: Instant,
+    pub departs: Instant,
     /// Its delay from the heavy-tailed distribution.
     tail: Duration,
 }
 
 /// The current state of the links.
 #[derive(Default)]
-pub(crate) struct Conditions {
+pub struct Conditions {
     /// The links that deliver nothing.
-    pub(crate) blocked: Vec<Link>,
+    pub blocked: Vec<Link>,
     /// The links that deliver only what was sent before the given time.
-    pub(crate) held: BTreeMap<Link, Instant>,
+    pub held: BTreeMap<Link, Instant>,
     /// The one-way delay of every link.
-    pub(crate) delay: Duration,
+    pub delay: Duration,
     /// If set, each chunk gets a further delay, which is drawn from this generator.
-    pub(crate) heavy_tail: Option<StdRng>,
-    pub(crate) bandwidth: Option<Bandwidth>,
+    pub heavy_tail: Option<StdRng>,
+    /// The limit of the thin links, if there are any.
+    pub bandwidth: Option<Bandwidth>,
     /// The number of chunks that have reached each state.
-    pub(crate) reached: BTreeMap<State, u64>,
+    pub reached: BTreeMap<ChunkState, u64>,
     busy_until: BTreeMap<Bottleneck, Instant>,
 }
 
@@ -84,7 +101,7 @@ impl Conditions {
     }
 
     /// Returns the size limit of a chunk. On a thin link a chunk takes about 12 ms, so that connections take turns.
-    pub(super) fn chunk_bytes(&self, link: Link) -> usize {
+    pub fn chunk_bytes(&self, link: Link) -> usize {
         match self.bottleneck(link) {
             Some((_, bandwidth)) => {
                 SEGMENT_BYTES.saturating_mul(bandwidth.mbit.get() as usize).min(CHUNK_BYTES)
@@ -94,14 +111,14 @@ impl Conditions {
     }
 
     /// Queues a chunk of `bytes` behind those of all connections that share its bottleneck.
-    pub(super) fn send(&mut self, link: Link, bytes: usize, now: Instant) -> Transit {
+    pub fn send(&mut self, link: Link, bytes: usize, now: Instant) -> Transit {
         let mut transit = Transit { link, sent: now, departs: now, tail: Duration::ZERO };
         if let Some((bottleneck, bandwidth)) = self.bottleneck(link) {
             let starts = self.busy_until.get(&bottleneck).map_or(now, |until| now.max(*until));
             transit.departs = starts + bandwidth.time_for(bytes);
             self.busy_until.insert(bottleneck, transit.departs);
             if starts > now {
-                self.count(State::Queued);
+                self.count(ChunkState::Queued);
             }
         }
         if let Some(random) = &mut self.heavy_tail {
@@ -115,7 +132,7 @@ impl Conditions {
     }
 
     /// Returns when a chunk arrives, or `None` if the conditions must change first.
-    pub(super) fn arrival(&self, transit: &Transit) -> Option<Instant> {
+    pub fn arrival(&self, transit: &Transit) -> Option<Instant> {
         if self.blocked.contains(&transit.link) || self.is_held(transit) {
             return None;
         }
@@ -125,23 +142,23 @@ impl Conditions {
     }
 
     /// Counts the states that a chunk has been through.
-    pub(super) fn count_arrival(&mut self, transit: &Transit, was_held: bool, now: Instant) {
+    pub fn count_arrival(&mut self, transit: &Transit, was_held: bool, now: Instant) {
         let tail = transit.tail.min(now - transit.sent);
         if tail >= Duration::from_secs(1) {
-            self.count(State::DelayedOneSecond);
+            self.count(ChunkState::DelayedOneSecond);
         }
         if tail >= Duration::from_secs(5) {
-            self.count(State::DelayedFiveSeconds);
+            self.count(ChunkState::DelayedFiveSeconds);
         }
         if was_held {
-            self.count(State::Released);
+            self.count(ChunkState::Released);
             if self.held.contains_key(&transit.link) {
-                self.count(State::ReleasedInStage);
+                self.count(ChunkState::ReleasedInStage);
             }
         }
     }
 
-    fn count(&mut self, state: State) {
+    fn count(&mut self, state: ChunkState) {
         *self.reached.entry(state).or_default() += 1;
     }
 }

@@ -1,4 +1,7 @@
-//! Simulated network latency between members. It uses threads, because tokio's timers round up to a millisecond.
+//! A constant latency between members, for throughput benchmarks.
+//!
+//! The proxy of [`peer_links`](crate::peer_links) would distort them: it needs root, its small windows limit the
+//! bandwidth, and tokio's timers round up to a millisecond. This one uses threads.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -6,7 +9,11 @@ use std::sync::{Arc, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use parking_lot::Mutex;
+
+use crate::ports::free_port;
+use crate::store::Member;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks in flight in one direction of a connection.
@@ -14,14 +21,17 @@ const CHUNKS_MAX: usize = 1_024;
 
 /// TCP proxies on loopback with a common round-trip time. They stop accepting connections on drop.
 #[derive(Default)]
-pub(crate) struct Proxies {
+pub struct Proxies {
     round_trip: Arc<Mutex<Duration>>,
     ports: Vec<u16>,
 }
 
 impl Proxies {
-    /// Forwards connections from `port` to `upstream`.
-    pub(crate) fn add(&mut self, port: u16, upstream: u16) -> io::Result<()> {
+    /// Makes the peers of a member that has not started yet reach it through a proxy, without TLS.
+    pub fn put_before(&mut self, member: &mut Member) -> Result<()> {
+        let (port, upstream) = (free_port()?, free_port()?);
+        member.peer_url = format!("http://127.0.0.1:{port}");
+        member.listen_peer_url = Some(format!("http://127.0.0.1:{upstream}"));
         let (listener, round_trip) =
             (TcpListener::bind(("127.0.0.1", port))?, Arc::downgrade(&self.round_trip));
         self.ports.push(port);
@@ -35,7 +45,8 @@ impl Proxies {
         Ok(())
     }
 
-    pub(crate) fn set_round_trip(&self, time: Duration) {
+    /// Sets the time that is added to a round trip from now on.
+    pub fn set_round_trip(&self, time: Duration) {
         *self.round_trip.lock() = time;
     }
 }

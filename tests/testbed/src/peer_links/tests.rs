@@ -9,7 +9,6 @@ use tokio::io::{duplex, sink};
 use tokio::time::sleep;
 
 use super::*;
-use crate::coverage::State;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -67,7 +66,7 @@ async fn a_held_direction_is_released_in_order_and_in_stages() -> Result<()> {
         Ok(())
     };
     tokio::try_join!(links.pump((0, 1), near, far), members)?;
-    assert_eq!(links.account(|conditions| conditions.reached[&State::ReleasedInStage]), 1);
+    assert_eq!(links.account(|conditions| conditions.reached[&ChunkState::ReleasedInStage]), 1);
     Ok(())
 }
 
@@ -81,6 +80,6 @@ async fn most_delays_are_short_and_a_few_last_many_seconds() -> Result<()> {
     }
     delays.sort_unstable();
     assert!(delays[2000] < 30 && (5000..=10_001).contains(&delays[3999]));
-    assert!(links.account(|conditions| conditions.reached.contains_key(&State::DelayedFiveSeconds)));
+    assert!(links.account(|conditions| conditions.reached.contains_key(&ChunkState::DelayedFiveSeconds)));
     Ok(())
 }
