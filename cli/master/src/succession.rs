@@ -1,9 +1,9 @@
-//! A master's part in a succession ([`cluster::succession`], ADR 22): it waits before it first serves a restored
-//! cluster, keeps telling the former masters, and stops for good when it hears of a successor.
+//! A master's part in a succession (ADR 22): it waits before it first serves a restored
+//! cluster, keeps telling the former masters, and stops for good when it hears of a successor. The crate `succession`
+//! makes the decisions.
 
 mod standby;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -17,14 +17,14 @@ use async_trait::async_trait;
 use cluster::bootstrap::endpoint::Endpoint;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::multi_host::{self, SharedConfig};
-use cluster::succession::client::{Client, Reply};
-use cluster::succession::{Announcement, Generation, Peer, Succession, Superseded, list, record};
+use cluster::succession::client::Client;
+use cluster::succession::{Response, record};
 use cluster::systemd;
 use component_base::{BlockingQueue, Impact, Job, Task, Tasks};
 use futures::future::join_all;
 use serde_json::Value;
 use store::backup::DataDirLock;
-use time::OffsetDateTime;
+use succession::{Announcement, Generation, Peer, Phase, Reply, Round, Succession, Superseded, list};
 use tokio::sync::watch;
 
 /// The pause between two rounds of a serving master. A former master that starts asks by itself, so this bounds only how
@@ -45,6 +45,8 @@ pub(crate) struct Lineage {
     /// The master's `--dir`. `None` under `xebec up`, where a restore replaces the data of all masters at once.
     dir: Option<PathBuf>,
     own: watch::Sender<Announcement>,
+    /// The shared settings with which a standalone master started.
+    endpoint: Option<Endpoint>,
     /// Held while the record of a successor is decided and written.
     recording: Mutex<()>,
     files: BlockingQueue,
@@ -60,20 +62,18 @@ impl Lineage {
             voters: [record::peers(&multi_host::addresses(&config.members))].into(),
             superseded: None,
             has_stopped: false,
-            endpoint: None,
         };
+        let mut endpoint = None;
         let dir = multi_host::dir_of(&config.data_dir()).map(PathBuf::from);
         if let Some(dir) = &dir {
-            let shared = SharedConfig::read(&config.pki)?;
-            own.cluster = shared.generation();
-            own.voters = [record::peers(shared.current())].into();
-            own.endpoint = Some(Endpoint::read(&config.pki)?);
-            own.superseded = record::read_superseded(dir)?;
+            own = record::read(dir)?.announcement(own.master);
+            endpoint = Some(Endpoint::read(&config.pki)?);
         }
         Ok(Arc::new(Lineage {
             config: config.clone(),
             dir,
             own: watch::Sender::new(own),
+            endpoint,
             recording: Mutex::default(),
             files: cluster::pki::access_queue(&config.dir),
         }))
@@ -83,20 +83,23 @@ impl Lineage {
     /// every request with the reason.
     pub(crate) async fn wait_until_may_serve(self: &Arc<Self>) -> Result<()> {
         let Some(dir) = &self.dir else { return Ok(()) };
-        let shared = SharedConfig::read(&self.config.pki)?;
-        if !self.is_superseded() && shared.pending().is_none() {
-            // Masters that were declared lost would otherwise form a quorum before they are told.
-            let client =
-                Client::new(&self.config.pki, self.config.networking.api_port, OffsetDateTime::now_utc())?;
-            if let Ok(asked) = tokio::time::timeout(STARTUP_TIMEOUT, self.ask_peers(&client, &shared)).await {
-                asked?;
+        match record::read(dir)?.phase() {
+            Phase::Serving => {
+                // Masters that were declared lost would otherwise form a quorum before they are told.
+                let client =
+                    Client::new(&self.config.pki, self.config.networking.api_port, cluster::pki::now())?;
+                if let Ok(asked) = tokio::time::timeout(STARTUP_TIMEOUT, self.ask_peers(&client)).await {
+                    asked?;
+                }
             }
-        } else if !self.is_superseded() {
-            let _lock = self.lock_data()?;
-            let reason = watch::Sender::new(format!("{} is contacting the former masters", self.name()));
-            tracing::info!("{}", *reason.borrow());
-            let standby = standby::listen(self, reason.subscribe()).await?;
-            standby.during(self.wait_for_former_masters(dir, &reason)).await?;
+            Phase::Waiting => {
+                let _lock = self.lock_data()?;
+                let reason = watch::Sender::new(format!("{} is contacting the former masters", self.name()));
+                tracing::info!("{}", *reason.borrow());
+                let standby = standby::listen(self, reason.subscribe()).await?;
+                standby.during(self.wait_for_former_masters(dir, &reason)).await?;
+            }
+            Phase::Superseded => {}
         }
         if !self.is_superseded() {
             return Ok(());
@@ -151,18 +154,24 @@ impl Lineage {
         Ok(())
     }
 
-    /// Reaches the masters that a successor does not know, because they joined after its backup.
-    async fn ask_peers(&self, client: &Client, shared: &SharedConfig) -> Result<()> {
-        let own = self.announcement().master;
-        let peers = shared.current().values().copied().filter(|address| *address != own.address);
+    /// Reaches the masters that a successor does not know, because they joined after its backup. Returns the responses
+    /// from the virtual IP and the load balancer.
+    async fn ask_peers(&self, client: &Client) -> Result<Vec<Announcement>> {
+        let own = self.announcement();
+        let peers = own
+            .voters
+            .iter()
+            .flatten()
+            .map(|peer| peer.address)
+            .filter(|address| *address != own.master.address);
         let (peers, others) = tokio::join!(self.ask(client, peers.collect()), self.ask_endpoint(client));
-        peers.and(others).map(drop)
+        peers.and(others)
     }
 
     /// Asks whoever serves at the virtual IP or behind the load balancer. That reaches another cluster of this line
     /// even if it has none of the masters that this one knows.
     async fn ask_endpoint(&self, client: &Client) -> Result<Vec<Announcement>> {
-        let endpoint = self.announcement().endpoint.unwrap_or_default();
+        let endpoint = self.endpoint.clone().unwrap_or_default();
         self.ask(client, endpoint.addresses(self.config.networking.api_port).await).await
     }
 
@@ -175,16 +184,10 @@ impl Lineage {
         join_all(asks).await.into_iter().filter_map(Result::transpose).collect()
     }
 
-    /// Tells every former master whose address no current one has.
-    async fn tell_former(
-        &self,
-        client: &Client,
-        succession: &Succession,
-        current: &BTreeMap<String, Ipv4Addr>,
-    ) -> Result<Vec<(Peer, Reply)>> {
+    /// Tells the former masters of this cluster.
+    async fn tell_former(&self, client: &Client, succession: &Succession) -> Result<Vec<(Peer, Reply)>> {
         let own = self.announcement();
-        let former = succession.former.iter().filter(|it| current.values().all(|at| *at != it.address));
-        let tells = former.map(async |master| {
+        let tells = succession.to_tell(&own).into_iter().map(async |master| {
             let reply = client.tell(master.address, &own).await;
             if let Reply::Announced(response) = &reply {
                 self.hear(response)?;
@@ -196,42 +199,18 @@ impl Lineage {
 
     /// Completes once enough former masters have stopped, or this cluster has a successor itself.
     async fn wait_for_former_masters(&self, dir: &Path, reason: &watch::Sender<String>) -> Result<()> {
-        let client =
-            Client::new(&self.config.pki, self.config.networking.api_port, OffsetDateTime::now_utc())?;
+        let client = Client::new(&self.config.pki, self.config.networking.api_port, cluster::pki::now())?;
         let own = self.announcement();
         loop {
             let shared = SharedConfig::read(&self.config.pki)?;
             let succession = shared.succession.as_ref().context("cluster.json has lost its succession")?;
-            let (replies, serving) = tokio::try_join!(
-                self.tell_former(&client, succession, shared.current()),
-                self.ask_endpoint(&client)
-            )?;
+            let (replies, at_endpoint) =
+                tokio::try_join!(self.tell_former(&client, succession), self.ask_endpoint(&client))?;
             if self.is_superseded() {
                 return Ok(());
             }
-            let awaited = record::update(dir, |succession| {
-                let mut pending = succession.pending.take().unwrap_or_default();
-                // No former master can run at the address that this one listens on.
-                pending.stopped.insert(own.master.address);
-                for other in serving.iter().filter(|other| own.cluster.supersedes(&other.cluster)) {
-                    pending.voters.extend(other.voters.iter().cloned());
-                }
-                for (master, reply) in &replies {
-                    match reply {
-                        Reply::Announced(response) => pending.count(&own.cluster, master.address, response),
-                        Reply::Rejected(_) => {
-                            pending.stopped.remove(&master.address);
-                        }
-                        Reply::Silent(_) => {}
-                    }
-                }
-                succession.remember(pending.voters.iter().flatten());
-                let awaited = pending.awaited();
-                if !awaited.is_empty() {
-                    succession.pending = Some(pending);
-                }
-                Ok(awaited)
-            })?;
+            let round = Round { replies, at_endpoint };
+            let awaited = record::update(dir, |succession| Ok(succession.advance(&own, &round)))?;
             let Some(awaited) = awaited.filter(|awaited| !awaited.is_empty()) else {
                 tracing::info!(
                     superseded = succession.supersedes,
@@ -245,7 +224,7 @@ impl Lineage {
                 succession.supersedes,
                 record::how_to_proceed(dir, &awaited)
             );
-            for (master, reply) in replies.iter().filter(|(master, _)| awaited.contains(master)) {
+            for (master, reply) in round.replies.iter().filter(|(master, _)| awaited.contains(master)) {
                 message += &format!("; {master} {}", describe(&own.cluster, reply));
             }
             if *reason.borrow() != message {
@@ -305,35 +284,23 @@ impl Lineage {
     async fn round(&self, learned: &mut Vec<Peer>) -> Result<()> {
         let shared = SharedConfig::read(&self.config.pki)?;
         self.own.send_modify(|own| own.voters = [record::peers(shared.current())].into());
-        let client =
-            Client::new(&self.config.pki, self.config.networking.api_port, OffsetDateTime::now_utc())?;
+        let client = Client::new(&self.config.pki, self.config.networking.api_port, cluster::pki::now())?;
         let Some(mut succession) = shared.succession.clone() else {
-            return self.ask_peers(&client, &shared).await;
+            return self.ask_peers(&client).await.map(drop);
         };
         succession.remember(&*learned);
-        let (asked, replies) = tokio::join!(
-            self.ask_peers(&client, &shared),
-            self.tell_former(&client, &succession, shared.current())
-        );
+        let (at_endpoint, replies) =
+            tokio::join!(self.ask_peers(&client), self.tell_former(&client, &succession));
+        let round = Round { replies: replies?, at_endpoint: at_endpoint? };
         let (own, mut running) = (shared.generation(), Vec::new());
-        for (master, reply) in replies? {
-            let is_running = match &reply {
-                Reply::Announced(response) if own.supersedes(&response.cluster) => {
-                    succession.remember(response.voters.iter().flatten());
-                    !response.has_stopped
-                }
-                Reply::Rejected(_) => true,
-                Reply::Announced(_) | Reply::Silent(_) => false,
-            };
-            if is_running {
-                running.push(format!("former master {master} {}", describe(&own, &reply)));
-            }
+        for (master, reply) in succession.find_running(&own, &round) {
+            running.push(format!("former master {master} {}", describe(&own, reply)));
         }
         *learned = succession.former;
         if !running.is_empty() {
             bail!("{}", running.join("; "));
         }
-        asked
+        Ok(())
     }
 
     /// Takes in the announcement in `body`, and responds with this master's own.
@@ -347,7 +314,8 @@ impl Lineage {
     }
 
     fn response(&self) -> Result<Value, ApiError> {
-        serde_json::to_value(self.announcement()).map_err(ApiError::internal)
+        let response = Response { announcement: self.announcement(), endpoint: self.endpoint.clone() };
+        serde_json::to_value(response).map_err(ApiError::internal)
     }
 }
 
@@ -358,8 +326,8 @@ fn describe(own: &Generation, reply: &Reply) -> String {
             format!("belongs to the unrelated cluster {}", response.cluster.id)
         }
         Reply::Announced(_) => "has not stopped yet".to_owned(),
-        Reply::Rejected(error) => format!("is running, and must be stopped by hand: {error:#}"),
-        Reply::Silent(error) => format!("is unreachable: {error:#}"),
+        Reply::Rejected(error) => format!("is running, and must be stopped by hand: {error}"),
+        Reply::Silent(error) => format!("is unreachable: {error}"),
     }
 }
 

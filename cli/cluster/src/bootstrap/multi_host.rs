@@ -18,6 +18,7 @@ use apimachinery::names;
 use component_base::{Impact, Job, Task, Tasks};
 use serde::{Deserialize, Serialize};
 use store::{ANONYMOUS, Member, MemberId, MemberKind, StoreHandle};
+use succession::{Generation, Pending, Succession};
 use time::OffsetDateTime;
 
 use crate::backup::recovery_key::{self, RecoveryKey};
@@ -29,7 +30,6 @@ use crate::pki::ca_rotation;
 use crate::pki::cluster_cas::{
     ClusterCas, MasterNames, ensure_master_certificates, renew_admin, write_admin_kubeconfig,
 };
-use crate::succession::{Generation, Pending, Succession};
 
 /// The interval at which the saved list of masters is compared with the Raft membership, and the admin certificate
 /// with the clock.
@@ -326,7 +326,7 @@ fn save_master_list(shared: &Path, dir: &Path, store: &StoreHandle) -> Result<()
 
 fn renew_admin_certificate(shared: &Path, dir: &Path) -> Result<()> {
     let contexts = SharedConfig::read(shared)?.contexts(dir)?;
-    renew_admin(shared, &admin_kubeconfig(dir), &contexts, OffsetDateTime::now_utc())?;
+    renew_admin(shared, &admin_kubeconfig(dir), &contexts, crate::pki::now())?;
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
+use component_base::env;
 use futures::future::LocalBoxFuture;
 use store::backup::{REVISION_BUMP, RestoredState};
 use store::recovery::{self, Inspection, Plan, Survivor};
@@ -102,8 +103,8 @@ impl LocalSurvivors {
             let (mut backup, mut bump) = (chosen.state.latest(), REVISION_BUMP);
             if let Some(dir) = multi_host::dir_of(&data_dir) {
                 // Workers that have seen a restore follow only a cluster with a later revision.
-                backup.advance_to(record::latest_start(dir)?);
-                bump = revision_bump(backup.revision(), SystemTime::now());
+                backup.advance_to(store::Revision(record::read(dir)?.latest_start()));
+                bump = revision_bump(backup.revision(), SystemTime::from(env::now()));
             }
             let state = backup.restore(options.bump_revision.unwrap_or(bump))?;
             drop(backup);
@@ -172,7 +173,8 @@ async fn recover_member(
              (member add, --initial-cluster-state existing)"
         ));
     };
-    let mut succession = record::plan(dir, record::voters_of(survivor), &[], state.revision())?;
+    let mut succession =
+        record::read(dir)?.plan_successor(record::voters_of(survivor), &[], state.revision().0)?;
     if let Some(pending) = &mut succession.pending {
         pending.stopped.extend(multi_host::addresses(plan.lost.iter().chain([member])).into_values());
     }

@@ -7,15 +7,17 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
+use component_base::env;
 use store::backup::{DataDirLock, RestoredState};
 use store::{Member, recovery};
+use succession::Succession;
 
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
 use crate::bootstrap::master_config::MasterConfig;
 use crate::bootstrap::multi_host;
 use crate::files;
 use crate::networking::PEER_PORT;
-use crate::succession::{Succession, record};
+use crate::succession::record;
 
 /// Returns a member's name, or its ID in hexadecimal if it has none.
 pub fn display_name(member: &Member) -> String {
@@ -31,7 +33,7 @@ pub(crate) async fn force_new_cluster(
     state: &RestoredState,
     succession: Option<Succession>,
 ) -> Result<String> {
-    let mut time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+    let mut time = SystemTime::from(env::now()).duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
     let sibling = |suffix: &str| {
         let mut name = data_dir.file_name().unwrap_or_default().to_owned();
         name.push(suffix);
@@ -110,7 +112,7 @@ pub(crate) async fn restore_local_cluster(state: &RestoredState, dir: &Path) -> 
             .with_context(|| format!("{} is running; stop the cluster first", master.name))?;
         masters.push((master_dir, config, lock));
     }
-    let mut time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+    let mut time = SystemTime::from(env::now()).duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
     while masters.iter().any(|(master_dir, ..)| master_dir.join(format!("data.before-{time}")).exists()) {
         time += 1;
     }
@@ -162,7 +164,8 @@ pub(crate) async fn restore_standalone_master(
     drop(lock()?);
     let voters = record::read_voters(&dir).await?;
     let lock = lock()?;
-    let succession = record::plan(&dir, voters, lost, state.revision())?;
+    let succession =
+        record::read(&dir)?.plan_successor(voters, lost, state.revision().0).context("invalid --lost")?;
     others.remove(&master.name);
     for (other, address) in &others {
         ensure!(

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
+use succession::{Announcement, Reply};
 use time::OffsetDateTime;
 use transport::tls::{ClientTls, Trust};
 use transport::{Body, Connector, Route};
@@ -20,7 +21,7 @@ use crate::files;
 use crate::pki::ca_rotation;
 use crate::pki::cluster_cas::issue_for_master;
 use crate::pki::x509::Subject;
-use crate::succession::{Announcement, PATH};
+use crate::succession::PATH;
 
 /// The group that may send an announcement to a master that does not serve.
 pub const GROUP: &str = "system:masters";
@@ -30,16 +31,6 @@ const USER: &str = "system:xebec:succession";
 const SERVER_NAME: &str = "kubernetes.default.svc";
 /// A host that is powered off holds up a round for this long. It allows three round trips of 250 ms and slow fsyncs.
 const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The result of telling a former master.
-pub enum Reply {
-    /// Its response.
-    Announced(Box<Announcement>),
-    /// A master with a certificate from this cluster's CA is running there, but did not accept the request.
-    Rejected(anyhow::Error),
-    /// Nothing with such a certificate responded.
-    Silent(anyhow::Error),
-}
 
 /// A master's credentials for these requests.
 pub struct Client {
@@ -82,14 +73,16 @@ impl Client {
             };
             let error = match post(&self.tls).await.map(decode) {
                 Ok(Ok(response)) => return Reply::Announced(Box::new(response)),
-                Ok(Err(error)) => return Reply::Rejected(error),
-                Err(error) if error.is::<tokio::time::error::Elapsed>() => return Reply::Silent(error),
+                Ok(Err(error)) => return Reply::Rejected(format!("{error:#}")),
+                Err(error) if error.is::<tokio::time::error::Elapsed>() => {
+                    return Reply::Silent(format!("{error:#}"));
+                }
                 Err(error) => error,
             };
             // A master whose CA was rotated after the backup rejects the handshake, but is cross-signed by this CA.
             let anonymous = ClientTls { identity: None, ..self.tls.clone() };
             if send(&anonymous, (address, self.port).into(), Method::GET, Vec::new()).await.is_ok() {
-                return Reply::Rejected(error.context("it does not trust this cluster's CA"));
+                return Reply::Rejected(format!("it does not trust this cluster's CA: {error:#}"));
             }
             if !self.earlier_cas.is_empty() {
                 // A master that missed a rotation accepts the cross-signed certificate and stops. Its own key may be
@@ -97,7 +90,7 @@ impl Client {
                 let _ =
                     post(&ClientTls { trust: Trust::Ca(self.earlier_cas.clone()), ..self.tls.clone() }).await;
             }
-            Reply::Silent(error)
+            Reply::Silent(format!("{error:#}"))
         })
     }
 }

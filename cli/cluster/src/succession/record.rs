@@ -7,31 +7,31 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use futures::future::LocalBoxFuture;
-use store::Revision;
 use store::recovery::{self, Survivor};
+use succession::{Peer, Records, Succession, Superseded, VoterSets, list};
 
 use crate::bootstrap::multi_host::{self, SharedConfig};
 use crate::files;
-use crate::succession::{Peer, Pending, Succession, Superseded, VoterSets, list};
 
 /// The file is not in the shared directory, because backups must not contain it.
 fn superseded_file(dir: &Path) -> PathBuf {
     multi_host::master_dir(dir).join("superseded.json")
 }
 
-/// Returns why the master in `dir` must not serve again, if its cluster has a successor.
+/// Reads the records of the master in `dir`.
 ///
 /// # Errors
-/// Fails if the record cannot be read, so that such a master does not start.
-pub fn read_superseded(dir: &Path) -> Result<Option<Superseded>> {
+/// Fails if one cannot be read, so that a master that may be superseded does not start.
+pub fn read(dir: &Path) -> Result<Records> {
+    let config = SharedConfig::read(&multi_host::shared_dir(dir))?;
     let path = superseded_file(dir);
-    if !path.try_exists().with_context(|| format!("failed to read {}", path.display()))? {
-        return Ok(None);
-    }
-    let superseded: Superseded = files::read_json(&path)?;
-    // After a restore or a new join, the record is that of an earlier cluster in this directory.
-    let own = SharedConfig::read(&multi_host::shared_dir(dir))?.generation();
-    Ok(superseded.successor.supersedes(&own).then_some(superseded))
+    let exists = path.try_exists().with_context(|| format!("failed to read {}", path.display()))?;
+    Ok(Records {
+        cluster: config.generation(),
+        masters: peers(config.current()),
+        succession: config.succession,
+        last_superseded: if exists { Some(files::read_json(&path)?) } else { None },
+    })
 }
 
 /// Durably records that the master in `dir` must not serve again.
@@ -56,53 +56,14 @@ pub(crate) fn voters_of(survivor: &Survivor) -> VoterSets {
 /// master's store must not be running.
 pub fn read_voters(dir: &Path) -> LocalBoxFuture<'_, Result<VoterSets>> {
     Box::pin(async move {
-        let config = SharedConfig::read(&multi_host::shared_dir(dir))?;
-        if let Some(pending) = config.pending() {
-            // This cluster has never served.
-            return Ok(pending.voters.clone());
+        let records = read(dir)?;
+        // The log of a cluster that has never served is not needed, and reading it loads the whole store.
+        if records.pending().is_some() {
+            return Ok(records.final_voters(None));
         }
-        Ok(match recovery::inspect(&multi_host::data_dir(dir)).await {
-            Ok(inspection) => voters_of(&inspection.survivor),
-            // The data is missing or damaged. The saved list can be a second old, and includes learners.
-            Err(_) => [peers(config.current())].into(),
-        })
+        let inspection = recovery::inspect(&multi_host::data_dir(dir)).await.ok();
+        Ok(records.final_voters(inspection.map(|inspection| voters_of(&inspection.survivor))))
     })
-}
-
-/// Returns a revision that a new cluster in `dir` must exceed in order to supersede every cluster known there.
-pub(crate) fn latest_start(dir: &Path) -> Result<Revision> {
-    let own = SharedConfig::read(&multi_host::shared_dir(dir))?.generation();
-    Ok(Revision(read_superseded(dir)?.map_or(own, |known| known.successor).start_revision))
-}
-
-/// Describes a new cluster that starts at `start` and supersedes the one in `dir`, which has `voters`. Changes nothing.
-///
-/// # Errors
-/// Fails if `lost` has a name that is not that of a former voter.
-pub(crate) fn plan(
-    dir: &Path,
-    mut voters: VoterSets,
-    lost: &[String],
-    start: Revision,
-) -> Result<Succession> {
-    let config = SharedConfig::read(&multi_host::shared_dir(dir))?;
-    voters.extend(config.pending().into_iter().flat_map(|pending| pending.voters.clone()));
-    // To go back to a superseded cluster, its successors must stop.
-    voters.extend(read_superseded(dir)?.into_iter().flat_map(|known| known.voters.into_values().flatten()));
-    let mut succession = Succession {
-        supersedes: config.id.clone(),
-        origin: config.generation().origin,
-        start_revision: start.0,
-        former: config.succession.as_ref().map(|earlier| earlier.former.clone()).unwrap_or_default(),
-        pending: None,
-    };
-    succession.remember(voters.iter().flatten());
-    if config.pending().is_none() {
-        succession.remember(&peers(config.current()));
-    }
-    let mut pending = Pending { voters, stopped: BTreeSet::new() };
-    pending.declare_lost(lost).context("invalid --lost")?;
-    Ok(Succession { pending: Some(pending), ..succession })
 }
 
 /// Changes the succession of the cluster in `dir` if that has not served yet, and otherwise returns `None`. The waiting
