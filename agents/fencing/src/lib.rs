@@ -2,7 +2,8 @@
 //! counterpart; the closest are Pacemaker's SBD and Self Node Remediation.
 //!
 //! A worker keeps a [`Permit`] for each pod, and lists those pods in the [`Record`] of its Lease. The leader marks
-//! that record as fenced when a [`Poll`] of the masters allows it. A [`Tenure`] tells the worker from its clones.
+//! that record as fenced when its [`Monitor`] finds it overdue and a [`Poll`] of the masters allows it.
+//! A [`Tenure`] tells the worker from its clones.
 //!
 //! # Invariants
 //! - A pod's permit has expired, by the margin in [`Timing`], before a record that lists it is marked as fenced.
@@ -10,6 +11,7 @@
 //! - Everything but [`now`] is pure, and `tests/model` checks it.
 
 mod holder;
+mod monitor;
 mod permit;
 mod promises;
 mod record;
@@ -19,6 +21,7 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 
 pub use holder::{CONTENDER_ANNOTATION, Claim, HOLDER_ANNOTATION, Holder, Right, Sightings, Stamp, Tenure};
+pub use monitor::{Check, Leadership, Monitor, Renewal};
 pub use permit::{Permit, Timing};
 pub use promises::{Answer, OnlyMaster, PATH, Poll, Promises, Question, Voters, Witnesses};
 pub use record::{ANNOTATION, LEASE_NAMESPACE, Phase, Record};

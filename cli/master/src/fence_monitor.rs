@@ -1,9 +1,8 @@
 //! Marks the Lease of a silent node as fenced (ADR 26); `controllers::fenced_pods` then deletes its pods.
 //!
-//! Every master times the renewals as its own replica applies them, so a new leader neither shortens the wait nor
-//! starts it again. That is why this is not a controller, whose caches stand still on the other masters.
+//! The [`Monitor`] that decides this must see the renewals on every master. That is why this is not a controller, whose
+//! caches stand still on the masters that do not lead.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,31 +10,27 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use apimachinery::GroupResource;
 use cluster::clients::admin::Admin;
-use component_base::{BlockingQueue, Impact, Job, Task, Tasks};
+use component_base::{BlockingQueue, Impact, Job, Task, Tasks, env};
 use fencing::{
-    ANNOTATION, Answer, HOLDER_ANNOTATION, Holder, LEASE_NAMESPACE, Phase, Poll, Question, Record, Timing,
+    ANNOTATION, Answer, Check, HOLDER_ANNOTATION, Holder, LEASE_NAMESPACE, Leadership, Monitor, Phase, Poll,
+    Question, Record, Renewal, Timing,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
 use registry::{Followed, codec, follow, keys};
-use store::{Key, KeyValue, Revision, StoreHandle};
+use store::{KeyValue, StoreHandle};
 use tokio::time::{Instant, sleep_until};
 
 use crate::fencing_endpoint::FencingHandler;
 use crate::loopback::Loopback;
 
 const TIMING: Timing = Timing::STANDARD;
-/// The pause between checks, which adds to the time of a failover.
-const INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a failed attempt, each of which costs a TLS handshake with every master.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for the masters to answer, which allows for a handshake over a slow link.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
-/// After this long without a leader, workers get as long to renew, so that healthy ones keep their pods. It exceeds an
-/// election, and a worker's timeout and backoff.
-const RECONNECT_GRACE: Duration = Duration::from_secs(8);
 /// Promises that were given before the quorum returned delay fencing by up to one wait.
 const JOB: Job = Job::new(
     "fence-monitor",
@@ -54,42 +49,31 @@ pub(crate) fn start(
     endpoint: Arc<FencingHandler>,
     tasks: &Tasks,
 ) {
-    let monitor = Arc::new(Monitor { files: cluster::pki::access_queue(&pki), pki, store, api, endpoint });
+    let fencer = Arc::new(Fencer { files: cluster::pki::access_queue(&pki), pki, store, api, endpoint });
     let health = tasks.health().clone();
-    tasks.spawn(JOB, move |task| monitor.clone().run(task, health.register(FOLLOWER)));
+    tasks.spawn(JOB, move |task| fencer.clone().run(task, health.register(FOLLOWER)));
 }
 
-/// The last renewal of a node with armed pods.
-struct Renewal {
-    node: String,
-    record: Record,
-    holder: Option<Holder>,
-    revision: Revision,
-    /// When this master saw it committed.
-    seen: Duration,
-}
-
-impl Renewal {
-    fn of(kv: &KeyValue) -> Option<Renewal> {
-        // The Leases of other nodes are not decoded.
-        if !str::from_utf8(&kv.value).ok()?.contains(ANNOTATION) {
-            return None;
-        }
-        let lease = codec::decode(&kv.value).ok()?;
-        let renewed: Timestamp = lease["spec"]["renewTime"].as_str()?.parse().ok()?;
-        let record =
-            Record::parse(lease["metadata"]["annotations"][ANNOTATION].as_str()?, renewed.as_microsecond())?;
-        if record.phase != Phase::Armed {
-            return None;
-        }
-        let node = lease["metadata"]["name"].as_str()?.to_owned();
-        let holder = lease["metadata"]["annotations"][HOLDER_ANNOTATION].as_str();
-        let holder = holder.and_then(|holder| Holder::parse(holder, record.renewal));
-        Some(Renewal { node, record, holder, revision: kv.mod_revision, seen: fencing::now() })
+/// Decodes a Lease with armed pods, and the copy of the worker that has written it.
+fn decode(kv: &KeyValue) -> Option<(Renewal, Option<Holder>)> {
+    // The Leases of other nodes are not decoded.
+    if !str::from_utf8(&kv.value).ok()?.contains(ANNOTATION) {
+        return None;
     }
+    let lease = codec::decode(&kv.value).ok()?;
+    let renewed: Timestamp = lease["spec"]["renewTime"].as_str()?.parse().ok()?;
+    let record =
+        Record::parse(lease["metadata"]["annotations"][ANNOTATION].as_str()?, renewed.as_microsecond())?;
+    if record.phase != Phase::Armed {
+        return None;
+    }
+    let node = lease["metadata"]["name"].as_str()?.to_owned();
+    let holder = lease["metadata"]["annotations"][HOLDER_ANNOTATION].as_str();
+    let holder = holder.and_then(|holder| Holder::parse(holder, record.renewal));
+    Some((Renewal { node, record, revision: kv.mod_revision.0, seen: env::boot_time() }, holder))
 }
 
-struct Monitor {
+struct Fencer {
     pki: PathBuf,
     files: BlockingQueue,
     store: StoreHandle,
@@ -97,56 +81,60 @@ struct Monitor {
     endpoint: Arc<FencingHandler>,
 }
 
-impl Monitor {
-    async fn run(self: Arc<Monitor>, task: Task, following: Task) {
+impl Fencer {
+    async fn run(self: Arc<Fencer>, task: Task, following: Task) {
         let prefix =
             keys::collection_prefix(&GroupResource::new("coordination.k8s.io", "leases"), LEASE_NAMESPACE);
         let mut leases = follow(&self.store, vec![prefix], following);
-        let mut armed = BTreeMap::new();
+        let mut monitor = Monitor::new(env::boot_time());
         let mut check_at = Instant::now();
-        let mut had_leader_at = Instant::now();
         loop {
             tokio::select! {
                 followed = leases.next() => match followed {
-                    Followed::Page { kvs, .. } => kvs.iter().for_each(|kv| self.observe(&mut armed, kv)),
-                    Followed::Changes { events, .. } => events.iter().for_each(|event| self.observe(&mut armed, &event.kv)),
-                    Followed::Interrupted => armed.clear(),
+                    Followed::Page { kvs, .. } => kvs.iter().for_each(|kv| self.observe(&mut monitor, kv)),
+                    Followed::Changes { events, .. } => events.iter().for_each(|event| self.observe(&mut monitor, &event.kv)),
+                    Followed::Interrupted => monitor.forget(),
                 },
-                () = sleep_until(check_at), if !armed.is_empty() => {
-                    if self.store.status().no_leader.is_some() {
-                        check_at = Instant::now() + INTERVAL;
-                        continue;
-                    }
-                    if had_leader_at.elapsed() > RECONNECT_GRACE {
-                        check_at = Instant::now() + RECONNECT_GRACE;
-                        had_leader_at = check_at;
-                        continue;
-                    }
-                    had_leader_at = Instant::now();
-                    let outcome = task.report(Box::pin(self.fence_overdue(&armed)).await);
-                    check_at = Instant::now() + if outcome.is_some() { INTERVAL } else { RETRY_INTERVAL };
+                () = sleep_until(check_at), if !monitor.is_idle() => {
+                    let pause = Box::pin(self.check(&mut monitor, &task)).await;
+                    check_at = Instant::now() + pause;
                 }
             }
-            if armed.is_empty() {
+            if monitor.is_idle() {
                 task.succeed();
             }
         }
     }
 
-    fn observe(&self, armed: &mut BTreeMap<Key, Renewal>, kv: &KeyValue) {
-        if let Some(renewal) = Renewal::of(kv) {
-            self.endpoint.observe(&renewal.node, renewal.holder.clone());
-            armed.insert(kv.key.clone(), renewal);
-        } else if let Some(last) = armed.remove(&kv.key) {
+    fn observe(&self, monitor: &mut Monitor, kv: &KeyValue) {
+        if let Some((renewal, holder)) = decode(kv) {
+            self.endpoint.observe(&renewal.node, holder);
+            monitor.arm(&kv.key, renewal);
+        } else if let Some(last) = monitor.disarm(&kv.key) {
             self.endpoint.observe(&last.node, None);
         }
     }
 
-    async fn fence_overdue(&self, armed: &BTreeMap<Key, Renewal>) -> Result<()> {
-        let now = fencing::now();
-        let overdue: Vec<&Renewal> =
-            armed.values().filter(|renewal| TIMING.is_overdue(renewal.seen, now)).collect();
-        if overdue.is_empty() || !self.store.leader_lease().is_some_and(|lease| lease.is_self) {
+    /// Fences the nodes that are due, and returns the pause before the next check.
+    async fn check(&self, monitor: &mut Monitor, task: &Task) -> Duration {
+        let leadership = if self.store.status().no_leader.is_some() {
+            Leadership::Vacant
+        } else if self.store.leader_lease().is_some_and(|lease| lease.is_self) {
+            Leadership::Here
+        } else {
+            Leadership::Elsewhere
+        };
+        match monitor.check(TIMING, leadership, env::boot_time()) {
+            Check::Postpone(pause) => pause,
+            Check::Fence(overdue) => match task.report(self.fence_overdue(overdue).await) {
+                Some(()) => Monitor::INTERVAL,
+                None => RETRY_INTERVAL,
+            },
+        }
+    }
+
+    async fn fence_overdue(&self, overdue: Vec<&Renewal>) -> Result<()> {
+        if overdue.is_empty() {
             return Ok(());
         }
         let poll = self.poll(&overdue).await?;
@@ -162,7 +150,7 @@ impl Monitor {
         let pki = self.pki.clone();
         let admin = self.files.run(move || Admin::new(&pki, std::iter::empty())).await??;
         let members = self.store.status().members;
-        let mut poll = Poll::start(fencing::now());
+        let mut poll = Poll::start(env::boot_time());
         let mut answers = FuturesUnordered::new();
         for (member, _) in &members {
             answers.push(admin.post_json::<Answer>(&member.client_url, fencing::PATH, &Question::Status));
@@ -170,15 +158,12 @@ impl Monitor {
         let deadline = Instant::now() + POLL_TIMEOUT;
         while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.next()).await {
             match answer {
-                Ok(answer) => poll.record(TIMING, answer.member, answer.quiet_for, fencing::now()),
+                Ok(answer) => poll.record(TIMING, answer.member, answer.quiet_for, env::boot_time()),
                 Err(error) => {
                     tracing::debug!(error = format!("{error:#}"), "failed to read a master's promises")
                 }
             }
-            if overdue
-                .iter()
-                .all(|renewal| poll.allows_fencing(TIMING, renewal.seen, &renewal.record.witnesses))
-            {
+            if overdue.iter().all(|renewal| renewal.may_be_fenced(TIMING, &poll)) {
                 break;
             }
         }
@@ -186,16 +171,14 @@ impl Monitor {
     }
 
     async fn fence(&self, renewal: &Renewal, poll: &Poll) -> Result<()> {
-        let Renewal { node, record, revision, seen, .. } = renewal;
+        let Renewal { node, record, revision, .. } = renewal;
         ensure!(
-            poll.allows_fencing(TIMING, *seen, &record.witnesses),
+            renewal.may_be_fenced(TIMING, poll),
             "cannot fence node {node}: no majority of the masters that it knows confirms that its deadline has passed"
         );
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/{LEASE_NAMESPACE}/leases/{node}");
-        let status = self
-            .api
-            .send(Method::PATCH, &path, &record.advance(Phase::Fenced, &revision.0.to_string()))
-            .await;
+        let status =
+            self.api.send(Method::PATCH, &path, &record.advance(Phase::Fenced, &revision.to_string())).await;
         // A conflict means that the node has renewed after all.
         if status != StatusCode::CONFLICT {
             ensure!(status.is_success(), "PATCH {path} failed with {status}");
