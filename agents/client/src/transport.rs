@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use component_base::Backoff;
+use component_base::with_jitter;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use http::header::{AUTHORIZATION, HeaderValue, USER_AGENT};
@@ -37,7 +37,8 @@ use crate::rest_metrics::RequestTimer;
 
 /// Interval and timeout of the HTTP/2 pings of a client that does not follow the leader.
 const PATH_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for one that does. It exceeds a node's heartbeat interval, so that only idle connections need pings.
+/// Interval and timeout of the HTTP/2 pings of a client that follows the leader. It exceeds a node's heartbeat
+/// interval, so that only idle connections need pings.
 const FOLLOWER_PING: Duration = Duration::from_secs(12);
 /// The time after which such a client replaces a connection whose packets are lost. Otherwise TCP's backoff would double
 /// a partition, and fenced pods would miss their renewals.
@@ -48,7 +49,7 @@ const DEPOSED_GRACE: Duration = Duration::from_millis(400);
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
 /// Interval at which the current master's leader endpoint is polled while no announcement can be expected.
 const LEADER_POLL: Duration = Duration::from_millis(200);
-/// The time added to it while one can. An election takes less.
+/// Extra delay between polls while a master can still announce the new leader. It is longer than a normal election.
 const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(1);
 /// The shortest timeout of a poll. A master that exceeds the timeout is considered unreachable for that round.
 const LEADER_POLL_TIMEOUT_MIN: Duration = Duration::from_millis(300);
@@ -201,11 +202,15 @@ pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection
             .collect();
         let reachable =
             round.iter().find(|(_, response)| !matches!(response, Err(PollError::Unreachable(_))));
-        if let Some(leader) = choose(None, &responses).filter(|_| config.follow_leader) {
+        if config.follow_leader
+            && let Some(leader) = choose(None, &responses)
+        {
             target.set_leader(leader);
             break;
         }
-        if let Some((server, _)) = reachable.filter(|_| !config.follow_leader) {
+        if !config.follow_leader
+            && let Some((server, _)) = reachable
+        {
             target.base = server.clone();
             break;
         }
@@ -523,9 +528,9 @@ async fn wait_for_poll(coverage: &mut watch::Receiver<Coverage>) {
             .await
             .expect("invariant: the sender outlives the polls");
         // All nodes lose a master at the same instant, so the pauses have jitter.
-        Backoff::new(LEADER_POLL, LEADER_POLL).wait().await;
-        let patience = Backoff::new(ANNOUNCEMENT_WAIT, ANNOUNCEMENT_WAIT).next_delay();
-        let _ = tokio::time::timeout(patience, coverage.wait_for(|now| *now != Coverage::Unconfirmed)).await;
+        tokio::time::sleep(with_jitter(LEADER_POLL)).await;
+        let wait = with_jitter(ANNOUNCEMENT_WAIT);
+        let _ = tokio::time::timeout(wait, coverage.wait_for(|now| *now != Coverage::Unconfirmed)).await;
         if *coverage.borrow() != Coverage::Confirmed {
             return;
         }

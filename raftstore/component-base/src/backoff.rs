@@ -47,16 +47,14 @@ impl Backoff {
     /// Counts a failure and returns the delay before the next attempt, shortened at random by up to a quarter so
     /// that clients that failed together do not retry together.
     pub fn next_delay(&mut self) -> Duration {
-        self.next_delay_from(fastrand::u64(..))
+        self.next_delay_from(crate::env::random())
     }
 
     /// Like [`Backoff::next_delay`], for deterministic code: the jitter is a function of `seed` and of the number
     /// of failures.
     pub fn next_delay_from(&mut self, seed: u64) -> Duration {
         self.failures = self.failures.saturating_add(1);
-        let delay = self.exact_delay(self.failures);
-        let random = Rng::with_seed(seed.wrapping_add(self.failures.into())).f64();
-        delay - delay.mul_f64(JITTER * random)
+        shorten(self.exact_delay(self.failures), seed.wrapping_add(self.failures.into()))
     }
 
     /// Counts a failure and sleeps for [`Backoff::next_delay`].
@@ -73,6 +71,15 @@ impl Backoff {
     pub fn reset(&mut self) {
         self.failures = 0;
     }
+}
+
+/// Returns `delay` shortened at random by up to a quarter, so that clients that start together do not act together.
+pub fn with_jitter(delay: Duration) -> Duration {
+    shorten(delay, crate::env::random())
+}
+
+fn shorten(delay: Duration, seed: u64) -> Duration {
+    delay - delay.mul_f64(JITTER * Rng::with_seed(seed).f64())
 }
 
 #[cfg(test)]
