@@ -7,14 +7,21 @@ mod raw;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use std::{fmt, io};
 
+use component_base::Backoff;
 use network::netlink::Seen;
 use nftnl::{FinalizedBatch, ProtoFamily};
 use nix::sys::socket::SockProtocol;
 
 use crate::netlink::{Socket, attribute, request};
 use crate::ruleset::{Change, Map, Ruleset, diff};
+
+/// The delays between attempts to install rules.
+pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
+/// The remedy for rules that cannot be installed.
+pub(crate) const CHECK_NFTABLES: &str = "check that the kernel supports nftables, with `nft list ruleset`";
 pub(crate) use monitor::{Edit, Monitor};
 
 /// The name of the tables that enforce NetworkPolicies.
@@ -148,8 +155,8 @@ impl Watch {
         })
     }
 
-    /// Waits for a change. After [`Seen::Overrun`], [`Table::is_intact`] decides: a rebuild would overrun the other
-    /// watches, and theirs this one.
+    /// Waits for a change. After [`Seen::Overrun`], rebuild only if [`Table::is_intact`] is false. A rebuild overflows
+    /// the watches of the other tables, so unconditional rebuilds would trigger each other forever.
     pub(crate) async fn next(&self) -> Seen {
         let is_foreign = |edit: &Edit<'_>| {
             self.names.iter().any(|name| name == edit.table) && !self.own_ports.contains(&edit.port)

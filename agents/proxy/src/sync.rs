@@ -11,7 +11,7 @@ use client::k8s_openapi::api::discovery::v1::EndpointSlice;
 use client::load_balancer::is_eligible;
 use client::{Informer, Informers, ObjectKey, Recorder, event_queue};
 use component_base::health::with_causes;
-use component_base::{Backoff, Impact, Job, Task};
+use component_base::{Impact, Job, Task};
 use futures::future::OptionFuture;
 use hickory_proto::rr::Name;
 use network::netlink::Seen;
@@ -30,7 +30,7 @@ use crate::fragment::single;
 use crate::host_ports::plan_pod;
 use crate::load_balancer::{Balanced, BalancedService, health, speaker};
 use crate::metrics;
-use crate::nft::{Table, Watch};
+use crate::nft::{CHECK_NFTABLES, RETRY, Table, Watch};
 use crate::plan::{Fragment, NodeContext, assemble, base, service_of};
 use crate::ruleset::{Ruleset, diff};
 use crate::service_rules::{RuleBudgets, is_wide, plan_service};
@@ -45,9 +45,6 @@ const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which a starting DNS server waits for the Services. After that it serves without them, so that other
 /// names resolve while no master is reachable. It is glibc's timeout for one attempt.
 const DNS_SYNC_WAIT: Duration = Duration::from_secs(5);
-pub(crate) const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
-/// The remedy for rules that cannot be installed.
-pub(crate) const CHECK_NFTABLES: &str = "check that the kernel supports nftables, with `nft list ruleset`";
 
 /// The objects that need replanning. Bounded by the number of objects.
 #[derive(Default)]

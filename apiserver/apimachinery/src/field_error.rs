@@ -5,8 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::gvk::GroupKind;
-use crate::status::{ApiError, quote};
+use crate::quote::quote;
 use crate::weight;
 
 /// Maximum length of a name or key in a path. It is repeated in the path of everything below it.
@@ -303,11 +302,6 @@ impl FieldErrors {
     pub fn iter(&self) -> std::slice::Iter<'_, FieldError> {
         self.errors.iter()
     }
-
-    /// Returns `Ok` if the list is empty, and otherwise a 422 error that lists all errors.
-    pub fn aggregate(self, kind: &GroupKind, name: &str) -> Result<(), ApiError> {
-        if self.is_empty() { Ok(()) } else { Err(ApiError::invalid(kind, name, &self)) }
-    }
 }
 
 impl Extend<FieldError> for FieldErrors {
@@ -361,6 +355,7 @@ impl fmt::Display for FieldErrors {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::gvk::GroupKind;
     use serde_json::json;
 
     fn check(error: FieldError, text: &str) {

@@ -22,6 +22,7 @@ pub mod names;
 pub mod object;
 pub mod patch;
 pub mod protobuf;
+mod quote;
 pub mod schema;
 pub mod selector;
 pub mod status;

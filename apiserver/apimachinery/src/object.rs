@@ -68,11 +68,6 @@ pub fn generate_name(object: &Value) -> &str {
     metadata_text(object, "generateName")
 }
 
-/// Sets `metadata.generateName`; the empty string removes it.
-pub fn set_generate_name(object: &mut Value, prefix: &str) {
-    set_metadata_text(object, "generateName", prefix);
-}
-
 /// Returns `metadata.namespace`, or the empty string.
 pub fn namespace(object: &Value) -> &str {
     metadata_text(object, "namespace")

@@ -198,12 +198,6 @@ impl SchemaTable {
         &self.nodes[id.0 as usize]
     }
 
-    /// Returns the node with this ID for modification, such as overlaying list types and merge keys on a
-    /// generated table. The caller must keep fields sorted by name.
-    pub fn node_mut(&mut self, id: SchemaId) -> &mut SchemaNode {
-        &mut self.nodes[id.0 as usize]
-    }
-
     /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.nodes.len()

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::field_error::FieldErrors;
 use crate::gvk::{GroupKind, GroupResource};
+pub use crate::quote::quote;
 
 /// The machine-readable reason of a Status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -416,16 +417,6 @@ impl ApiError {
         Self::new(504, StatusReason::Timeout, format!("Timeout: {reason}")).retry_after(retry_after_seconds)
     }
 
-    /// 500 with reason ServerTimeout, as upstream: the client should retry.
-    pub fn server_timeout(resource: &GroupResource, operation: &str, retry_after_seconds: u32) -> Self {
-        let message = format!(
-            "The {operation} operation against {resource} could not be completed at this time, please try again."
-        );
-        Self::new(500, StatusReason::ServerTimeout, message)
-            .about(resource, operation)
-            .retry_after(retry_after_seconds)
-    }
-
     /// 504: this member has not yet reached the requested resourceVersion.
     pub fn too_large_resource_version(wanted: u64, current: u64, retry_after_seconds: u32) -> Self {
         let mut error = Self::timeout(
@@ -519,28 +510,11 @@ pub fn success_status(resource: &GroupResource, name: &str, uid: &str) -> Value 
     })
 }
 
-/// Quotes a string like Go's `%q`.
-pub fn quote(text: &str) -> String {
-    let mut quoted = String::with_capacity(text.len() + 2);
-    quoted.push('"');
-    for c in text.chars() {
-        match c {
-            '"' => quoted.push_str("\\\""),
-            '\\' => quoted.push_str("\\\\"),
-            '\n' => quoted.push_str("\\n"),
-            '\r' => quoted.push_str("\\r"),
-            '\t' => quoted.push_str("\\t"),
-            '\u{7}' => quoted.push_str("\\a"),
-            '\u{8}' => quoted.push_str("\\b"),
-            '\u{b}' => quoted.push_str("\\v"),
-            '\u{c}' => quoted.push_str("\\f"),
-            c if c.is_ascii_control() => quoted.push_str(&format!("\\x{:02x}", c as u32)),
-            c if c.is_control() => quoted.push_str(&format!("\\u{:04x}", c as u32)),
-            c => quoted.push(c),
-        }
+impl FieldErrors {
+    /// Returns `Ok` if the list is empty, and otherwise a 422 error that lists all errors.
+    pub fn aggregate(self, kind: &GroupKind, name: &str) -> Result<(), ApiError> {
+        if self.is_empty() { Ok(()) } else { Err(ApiError::invalid(kind, name, &self)) }
     }
-    quoted.push('"');
-    quoted
 }
 
 #[cfg(test)]

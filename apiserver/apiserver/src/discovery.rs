@@ -2,14 +2,13 @@
 //! request from the backends and a catalog snapshot. The upstream counterpart is
 //! `k8s.io/apiserver/pkg/endpoints/discovery`.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use apimachinery::{GroupVersion, GroupVersionKind};
 use axum::body::Body;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::header::{CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, VARY};
+use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{HeaderMap, Response, StatusCode};
 use kinds::Catalog;
 use serde_json::{Value, json};
@@ -18,7 +17,7 @@ use sha2::{Digest, Sha256};
 use crate::aggregator::Remote;
 use crate::backends::{ApiGroup, ApiResource, Backends, metrics_api};
 use crate::request::negotiate;
-use crate::response;
+use crate::response::document::Document;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
@@ -242,47 +241,4 @@ fn storage_version_hash(storage: &GroupVersionKind) -> String {
 /// Builds a cacheable response with an ETag, or a 304 if it matches `If-None-Match`.
 pub(crate) fn document(headers: &HeaderMap, value: &Value) -> Response<Body> {
     Document::json(value).respond(headers)
-}
-
-/// An encoded document and its ETag.
-#[derive(Clone)]
-pub(crate) struct Document {
-    content_type: &'static str,
-    body: bytes::Bytes,
-    etag: String,
-}
-
-impl Document {
-    pub(crate) fn new(content_type: &'static str, body: Vec<u8>) -> Document {
-        let mut hasher = DefaultHasher::new();
-        body.hash(&mut hasher);
-        Document { content_type, body: body.into(), etag: format!("\"{:016X}\"", hasher.finish()) }
-    }
-
-    pub(crate) fn json(value: &Value) -> Document {
-        Document::new(
-            "application/json",
-            serde_json::to_vec(value).expect("invariant: a JSON value serializes"),
-        )
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        self.body.len()
-    }
-
-    /// Returns the document, or 304 if the client has it.
-    pub(crate) fn respond(self, headers: &HeaderMap) -> Response<Body> {
-        let mut response = if headers.get(IF_NONE_MATCH).is_some_and(|known| *known == self.etag) {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-            response
-        } else {
-            response::bytes(StatusCode::OK, self.content_type, self.body)
-        };
-        if let Ok(etag) = HeaderValue::from_str(&self.etag) {
-            response.headers_mut().insert(ETAG, etag);
-        }
-        response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
-        response
-    }
 }

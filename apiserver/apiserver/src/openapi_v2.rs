@@ -13,7 +13,7 @@ use http::{HeaderMap, Response};
 use kinds::{Catalog, openapi};
 use tokio::sync::Mutex;
 
-use crate::discovery::Document;
+use crate::response::document::Document;
 
 const PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 

@@ -11,7 +11,7 @@ use kinds::{Catalog, openapi};
 use serde_json::Value;
 use tokio::sync::Mutex;
 
-use crate::discovery::Document;
+use crate::response::document::Document;
 
 /// The total size of the cached documents.
 const CACHED_BYTES_MAX: usize = 16 << 20;

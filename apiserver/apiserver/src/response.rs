@@ -2,6 +2,7 @@
 //! The upstream counterpart is `k8s.io/apiserver/pkg/endpoints/handlers/responsewriters`.
 
 pub(crate) mod delivery;
+pub(crate) mod document;
 pub(crate) mod encode;
 pub(crate) mod encoding_cache;
 pub(crate) mod items;

@@ -7,9 +7,9 @@ use serde_json::Value;
 
 use crate::ast::Expr;
 use crate::decl::Decl;
-use crate::library::authz::{AccessCheck, Authorizer, Principal};
 use crate::meter::Outcome;
 use crate::value::Val;
+use crate::value::authz::{AccessCheck, Authorizer, Principal};
 
 /// A checked expression and the declarations of the variables that it references.
 #[derive(Debug)]

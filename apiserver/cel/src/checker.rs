@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::ast::{Call, Comprehension, Entry, Expr, Issue, Literal, Macro, Node, Selection};
 use crate::decl::Decl;
-use crate::library::{signatures, time};
+use crate::library::signatures;
 use crate::pattern::Pattern;
 use crate::types::Type;
+use crate::value::time;
 
 const MAX_ISSUES: usize = 10;
 /// A type written with more names than this is treated as `dyn`.

@@ -48,5 +48,5 @@ pub fn compile(expression: &str) -> Result<Program, CompileError> {
 
 /// Returns whether `text` is valid as a version attribute.
 pub fn is_version(text: &str) -> bool {
-    crate::library::semver::Semver::parse(text, false).is_some()
+    crate::value::semver::Semver::parse(text, false).is_some()
 }

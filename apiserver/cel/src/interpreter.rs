@@ -10,10 +10,10 @@ use crate::PER_CALL_LIMIT;
 use crate::ast::{Call, Comprehension, Entry, Expr, Literal, Macro, Node, Selection};
 use crate::bindings::{Bindings, Checked};
 use crate::cost::{self, Operand};
-use crate::library::authz::Query;
 use crate::library::{self, lists};
 use crate::meter::{EvalError, Meter, Outcome, STEP, failure, no_overload};
 use crate::types::Type;
+use crate::value::authz::Query;
 use crate::value::{Key, Text, Val};
 
 /// The limit for the combined height of an expression and the policy variables that it is evaluating.

@@ -46,12 +46,12 @@ mod value;
 
 pub use bindings::Bindings;
 pub use decl::{Decl, escape};
-pub use library::authz::{AccessCheck, Authorizer, Decision, Principal};
 pub use meter::{Budget, EvalError};
 pub use parser::is_identifier;
 pub use pattern::Pattern;
 pub use program::{CompileError, Env, Output, Program};
 pub use types::{Fields, Type};
+pub use value::authz::{AccessCheck, Authorizer, Decision, Principal};
 
 /// The most that one evaluation of one expression may cost.
 pub const PER_CALL_LIMIT: u64 = 1_000_000;

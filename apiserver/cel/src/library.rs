@@ -3,22 +3,23 @@
 //! [`signatures`] declares them for the checker. Each module implements its functions by matching on the name and
 //! the run-time types of the arguments, and returns `None` for a call that is not its own.
 
-pub(crate) mod authz;
+mod authz;
 mod format;
 pub(crate) mod lists;
 mod network;
 mod operators;
 mod quantity;
 mod regex;
-pub(crate) mod semver;
+mod semver;
 pub(crate) mod signatures;
 mod standard;
 mod strings;
-pub(crate) mod time;
-pub(crate) mod url;
+mod time;
+mod url;
 
 use crate::meter::{Meter, Outcome, PARSE_WORK, no_overload};
 use crate::value::Val;
+use crate::value::authz::{Authorizer, Principal};
 
 type Library = for<'a> fn(&str, &[Val<'a>], &mut Meter) -> Outcome<Option<Val<'a>>>;
 
@@ -41,7 +42,7 @@ const PARSERS: [&str; 6] = ["duration", "semver", "isSemver", "getQuery", "field
 pub(crate) fn call<'a>(
     name: &str,
     args: &[Val<'a>],
-    authorizer: Option<(&dyn authz::Authorizer, &authz::Principal)>,
+    authorizer: Option<(&dyn Authorizer, &Principal)>,
     meter: &mut Meter,
 ) -> Outcome<Val<'a>> {
     if let Some(result) = operators::call(name, args, meter)? {

@@ -1,5 +1,10 @@
 //! Run-time values. Lists and maps of the input are views of its JSON; their elements are converted on access.
 
+pub(crate) mod authz;
+pub(crate) mod semver;
+pub(crate) mod time;
+pub(crate) mod url;
+
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,11 +18,10 @@ use jiff::civil::DateTime;
 use resources::Quantity;
 use serde_json::Value;
 
+use self::authz::{Decision, Query};
+use self::semver::Semver;
+use self::url::Url;
 use crate::decl::{Decl, Form, ListType, unescape};
-use crate::library::authz::{Decision, Query};
-use crate::library::semver::Semver;
-use crate::library::time;
-use crate::library::url::Url;
 use crate::meter::{Meter, Outcome, PARSE_WORK, STEP, failure, no_overload};
 use crate::types::Type;
 

@@ -31,7 +31,7 @@ pub struct Status {
     pub members: Vec<Member>,
     /// For each node that has recently called this master, the time since its last request.
     pub node_idle_milliseconds: BTreeMap<String, u64>,
-    /// The health of its background jobs. Release 0.2.0 reports none.
+    /// The health of its background jobs.
     #[serde(default)]
     pub tasks: Vec<health::Report>,
 }

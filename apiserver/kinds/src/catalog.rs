@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use crate::builtin;
 use crate::conversion::Conversion;
 use crate::kind::Kind;
+use crate::version_priority::version_priority;
 
 /// An immutable snapshot of the served kinds.
 #[derive(Debug)]
@@ -302,16 +303,4 @@ fn check_replacement(kind: &Kind, previous: &[Arc<Kind>]) -> Result<(), CatalogE
 
 fn names(kind: &Kind) -> impl Iterator<Item = &String> {
     [&kind.gvk.kind, &kind.list_kind, &kind.plural, &kind.singular].into_iter().chain(&kind.short_names)
-}
-
-/// Returns a key that orders versions by priority: GA above beta above alpha, then by major and minor number.
-/// Versions that do not follow the Kubernetes pattern yield `None`, which is the lowest.
-pub fn version_priority(version: &str) -> Option<(u8, u32, u32)> {
-    let version = version.strip_prefix('v')?;
-    for (stability, label) in [(0, "alpha"), (1, "beta")] {
-        if let Some((major, minor)) = version.split_once(label) {
-            return Some((stability, major.parse().ok()?, minor.parse().ok()?));
-        }
-    }
-    Some((2, version.parse().ok()?, 0))
 }

@@ -74,11 +74,6 @@ pub(crate) enum Direction {
 }
 
 impl Conversion {
-    /// Returns whether objects can be converted only by the asynchronous methods of [`Kind`](crate::Kind).
-    pub fn is_async(&self) -> bool {
-        matches!(self, Self::External(_))
-    }
-
     pub(crate) fn convert_sync(
         &self,
         object: &mut Value,

@@ -7,24 +7,24 @@
 
 pub(crate) mod approval;
 pub(crate) mod coercion;
+pub(crate) mod definition;
 mod formats;
 mod merge_schema;
 pub(crate) mod rules;
 pub(crate) mod structural;
 pub(crate) mod validation;
 
-use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use apimachinery::field_error::LazyPath;
 use apimachinery::json_path::JsonPath;
-use apimachinery::schema::{DecodeIssue, Schema};
 use apimachinery::{FieldError, FieldErrors, GroupResource, GroupVersionKind, Path, object, time, weight};
 use cel::Budget;
 use serde_json::{Value, json};
 
 use self::approval::Approval;
+pub use self::definition::Definition;
 use self::rules::Rules;
 use self::structural::Structural;
 use self::validation::Validator;
@@ -37,12 +37,11 @@ use crate::lazy_schema::LazySchema;
 use crate::selectable_field::SelectableField;
 use crate::strategy::Strategy;
 use crate::table::{Column, Row};
+use crate::version_priority::version_priority;
 
 /// The finalizer that keeps a CRD until its objects have been deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// The weight that defaults may add to an object that is read: a fixed part, and a multiple of its own weight.
-const READ_DEFAULTS_WEIGHT: (usize, usize) = (512 * 1024, 8);
 /// Maximum total length of the strings in a table row. Every column may select the same large value.
 const ROW_BYTES_MAX: usize = 64 * 1024;
 /// The length from which checking an `enum` or `required` list for each value is expensive.
@@ -80,50 +79,6 @@ pub fn set_condition(crd: &mut Value, name: &str, [status, reason, message]: [&s
 pub fn set_approval_condition(crd: &mut Value, now: &str) {
     if let Some((status, reason, message)) = Approval::of(crd).map(Approval::condition) {
         set_condition(crd, "KubernetesAPIApprovalPolicyConformant", [status, reason, &message], now);
-    }
-}
-
-/// What all versions of a custom resource share.
-#[derive(Debug)]
-pub struct Definition {
-    /// The name of the CRD.
-    pub name: String,
-    /// The store revision at which the CRD was created, which tells it from others of the same name.
-    pub created_at: u64,
-    /// The latest revision of the CRD that was found not to be terminating, so that it need not be decoded for
-    /// every create.
-    pub active_at: AtomicU64,
-    /// The schema of each version, served or not, by `apiVersion`.
-    schemas: HashMap<String, Arc<LazySchema>>,
-}
-
-impl Definition {
-    fn schema_of(&self, object: &Value) -> Option<Structural<'_>> {
-        self.schemas.get(object::api_version(object)).map(|schema| Structural(schema.get()))
-    }
-
-    /// Returns the schema for decoding a request body. It covers only the standard fields, since a mismatch
-    /// elsewhere is an error of validation.
-    pub fn decoding_schema(&self) -> Schema<'static> {
-        crate::schema::schemaless().schema()
-    }
-
-    /// Removes the fields that the schema of the object's version does not declare, and returns them.
-    pub fn prune(&self, object: &mut Value) -> Vec<DecodeIssue> {
-        match (self.schema_of(object), object.as_object_mut()) {
-            (Some(schema), Some(fields)) => coercion::prune_resource(schema, fields),
-            _ => Vec::new(),
-        }
-    }
-
-    /// Prunes and defaults an object by the schema of its version.
-    pub(crate) fn coerce(&self, object: &mut Value) {
-        // Lists decode many objects at a time and are charged by stored size, so defaults that were added to the
-        // schema later must not expand an object without limit. A write applies all of them.
-        let added_max = READ_DEFAULTS_WEIGHT.0 + READ_DEFAULTS_WEIGHT.1 * weight::of(object);
-        if let (Some(schema), Some(fields)) = (self.schema_of(object), object.as_object_mut()) {
-            coercion::coerce_resource(schema, fields, added_max.min(weight::MAX));
-        }
     }
 }
 
@@ -241,7 +196,6 @@ fn is_expensive(schema: &Value) -> bool {
 
 /// Recommends the most preferred served version that is newer than `gvk` and not deprecated, if there is one.
 fn default_deprecation_warning(gvk: &GroupVersionKind, versions: &[Value]) -> String {
-    use crate::catalog::version_priority;
     let GroupVersionKind { group, version, kind } = gvk;
     let successor = versions
         .iter()

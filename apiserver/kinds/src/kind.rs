@@ -19,7 +19,7 @@ use resources::zero_values::GoType;
 use serde_json::Value;
 
 use crate::conversion::{Conversion, ConversionError, Direction};
-use crate::custom_resource::Definition;
+use crate::custom_resource::definition::Definition;
 use crate::name_rule::NameRule;
 use crate::schema::OpenApiSource;
 use crate::selectable_field::SelectableField;

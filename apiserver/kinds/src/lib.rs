@@ -48,6 +48,7 @@ mod selectable_field;
 mod strategy;
 pub mod table;
 mod unsupported_fields;
+mod version_priority;
 mod webhook_client_config;
 
 // The built-in API groups.
@@ -75,7 +76,7 @@ mod storage;
 mod storagemigration;
 
 pub use admissionregistration::policy_expressions::{Expression, ExpressionError, PolicyExpressions};
-pub use catalog::{Catalog, CatalogError, SharedCatalog, version_priority};
+pub use catalog::{Catalog, CatalogError, SharedCatalog};
 pub use conversion::{Conversion, ConversionError, Converter};
 pub use field_ref::FieldRef;
 pub use flowcontrol::defaults as flow_control_defaults;
@@ -87,3 +88,4 @@ pub use schema::add_standard_fields;
 pub use selectable_field::SelectableField;
 pub use strategy::{PlainStrategy, Strategy};
 pub use unsupported_fields::unsupported_fields;
+pub use version_priority::version_priority;

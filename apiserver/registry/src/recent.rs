@@ -4,43 +4,18 @@
 //! A revision is recent if either its timestamp or this server's monotonic clock says so. A wall clock that runs ahead
 //! therefore cannot expire a revision that this server has just returned.
 
-use std::collections::VecDeque;
-use std::time::{Duration, SystemTime};
+pub(crate) mod window;
+
+use std::time::SystemTime;
 
 use apimachinery::ApiError;
 use store_api::{KeyRange, Revision, TimeError, WatchItem, WatchRequest};
 use tokio::time::Instant;
 
+use self::window::{STEP, WINDOW};
 use crate::continue_token::ContinueToken;
 use crate::options::{ListOptions, ReadAt};
 use crate::registry::{READ_TIMEOUT, Registry};
-
-/// kube-apiserver compacts every five minutes to the revision of five minutes earlier, so no client counts on more.
-const WINDOW: Duration = Duration::from_secs(600);
-/// How often the window moves. Resolving a time examines every revision in the window.
-const STEP: Duration = Duration::from_secs(10);
-
-/// What is known about the start of the window.
-#[derive(Default)]
-pub(crate) struct RecentWindow {
-    /// The store's revision at the time of requests, oldest first and at least [`STEP`] apart.
-    samples: VecDeque<(Instant, Revision)>,
-    /// The start according to the timestamps, and when that was resolved.
-    resolved: Option<(Instant, Revision)>,
-}
-
-impl RecentWindow {
-    /// Records the current revision, and returns the oldest one that was seen within the window.
-    fn sample(&mut self, now: Instant, revision: Revision) -> Revision {
-        while self.samples.front().is_some_and(|(at, _)| now - *at > WINDOW) {
-            self.samples.pop_front();
-        }
-        if self.samples.back().is_none_or(|(at, _)| now - *at >= STEP) {
-            self.samples.push_back((now, revision));
-        }
-        self.samples.front().map_or(revision, |(_, oldest)| *oldest)
-    }
-}
 
 /// Adds the remedy to upstream's error for a compacted revision, after which clients list again.
 pub(crate) fn needs_history(mut error: ApiError) -> ApiError {

@@ -18,7 +18,7 @@ use crate::environment::Environment;
 use crate::hooks::{HookContext, HookTable, SideOps};
 use crate::options::ReadAt;
 use crate::proposals::{Effect, Proposals};
-use crate::recent::RecentWindow;
+use crate::recent::window::RecentWindow;
 use crate::resources::service_allocator::ServiceRanges;
 use crate::selection::AttributeCache;
 use crate::selector_index::SelectorIndexes;

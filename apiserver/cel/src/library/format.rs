@@ -3,10 +3,10 @@
 use apimachinery::names;
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use super::time;
-use super::url::Url;
 use crate::meter::{Meter, Outcome};
 use crate::value::Val;
+use crate::value::time;
+use crate::value::url::Url;
 
 /// Returns the violations of a format.
 type Validator = fn(&str) -> Vec<String>;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
 
-use super::time;
 use crate::decl::ListType;
 use crate::meter::{Meter, Outcome, failure, no_overload};
+use crate::value::time;
 use crate::value::{Key, List, Val};
 
 pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outcome<Option<Val<'a>>> {

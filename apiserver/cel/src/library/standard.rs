@@ -1,9 +1,9 @@
 //! Sizes, type conversions and optional values.
 
 use super::operators::narrow;
-use super::time;
 use crate::meter::{Meter, Outcome, failure};
 use crate::value::Val;
+use crate::value::time;
 
 pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
     let unparsable = || failure(format!("type conversion error from 'string' to '{name}'"));
