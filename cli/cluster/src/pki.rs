@@ -9,6 +9,7 @@ pub mod etcd_tls;
 pub mod join_token;
 pub mod kubeconfig;
 pub mod node_cert_rotation;
+pub mod node_credentials;
 pub mod node_renewal;
 pub mod peer_tls;
 pub mod reloading;
@@ -26,4 +27,9 @@ const ACCESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Returns a queue through which a request handler reads and writes the PKI directory `dir`.
 pub fn access_queue(dir: &Path) -> BlockingQueue {
     BlockingQueue::new(&dir.display().to_string(), ACCESS_TIMEOUT)
+}
+
+/// Reads the wall clock, in the type that certificates use.
+pub fn now() -> time::OffsetDateTime {
+    std::time::SystemTime::from(component_base::env::now()).into()
 }

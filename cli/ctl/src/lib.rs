@@ -3,7 +3,7 @@
 //!
 //! - `command_line`: parsing, help, completion, and handing a command over to kubectl.
 //! - `commands`: one module per command. Those that write are layers over `commands::creation` or `commands::mutation`.
-//! - `cluster_dirs`, `kubeconfig`, `api`, `discovery` and `session`: from flags to requests.
+//! - `cluster_dirs`, `kubeconfig`, `frontend`, `discovery` and `session`: from flags to requests, which [`rest`] sends.
 //! - `selection`, `manifest` and `validation`: the objects that arguments and files name.
 //! - `printers` and `terminal`: output.
 //!
@@ -15,15 +15,17 @@
 //! - Nothing in the working directory selects the cluster, unless the user has named it or `xebec up` has recorded it.
 //! - All output goes through [`terminal`], which escapes control characters except in the streams of containers.
 
-mod api;
-mod client_key;
+mod annotations;
 pub mod cluster_dirs;
 pub mod command_line;
 mod commands;
 mod credential_plugin;
 mod discovery;
+pub mod embedded;
 mod error;
 mod feed;
+mod frontend;
+mod json_pointer;
 mod kubeconfig;
 mod manifest;
 pub mod masters;
@@ -37,8 +39,6 @@ pub mod terminal;
 mod three_way_merge;
 mod validation;
 
-pub use api::Api;
-pub use client_key::client_key_data;
 pub use commands::Command;
 pub use commands::history::changes_table;
 pub use kubeconfig::KubeconfigArgs;

@@ -9,15 +9,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use client::k8s_openapi::api::core::v1::Node;
 use client::tls::{ClientTls, Trust};
-use client::transport::{get, request_once};
-use cluster::bootstrap::worker_join::load_saved;
+use cluster::pki::node_credentials::load_saved;
 use cluster::process::current_thread_runtime;
 use cluster::{files, status};
+use http::Method;
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
 use network::{Links, Namespace};
 use problem_detector::cni::{self, Configuration};
 use problem_detector::probe_pod::{ProbePod, Role};
 use problem_detector::{Check, Config, Finding, Outcome, clock, disk, firewall, pod_network};
+use rest::{Api, Direct};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -125,11 +126,11 @@ impl View {
 }
 
 async fn read<T: DeserializeOwned>(tls: &ClientTls, server: &str, path: &str) -> Result<T> {
-    let request = Box::pin(request_once(tls, None, get(&server.parse()?, path)?, RESPONSE_BYTES_MAX));
-    let response = timeout(REQUEST_TIMEOUT, request).await.ok().context("no response")?;
-    let (status, body) = response.map_err(|error| anyhow!("{error}"))?;
-    ensure!(status.is_success(), "GET {path}: {status}");
-    Ok(serde_json::from_slice(&body)?)
+    let mut api = Api::direct(server, tls, Direct::default())?;
+    api.response_bytes_max = RESPONSE_BYTES_MAX;
+    let reply = api.request(Method::GET, path, None, REQUEST_TIMEOUT).await?;
+    ensure!(reply.status.is_success(), "GET {path}: {}", reply.status);
+    Ok(serde_json::from_slice(&reply.body)?)
 }
 
 fn unreachable_masters(error: &anyhow::Error) -> Finding {

@@ -10,7 +10,8 @@ use apiserver::ExtensionHandler;
 use async_trait::async_trait;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::master_join::{MasterJoin, MasterJoinRequest, MasterJoinResponse};
-use cluster::bootstrap::worker_join::{JoinRequest, JoinResponse};
+use cluster::bootstrap::worker_join::JoinRequest;
+use cluster::pki::node_credentials::JoinResponse;
 use cluster::pki::x509::{CertificateAuthority, Subject};
 use component_base::BlockingQueue;
 use controllers::certificates::signers::check_node_name;
@@ -60,7 +61,7 @@ impl JoinHandler {
             );
             return Err(ApiError::new(409, StatusReason::AlreadyExists, message));
         }
-        let now = time::OffsetDateTime::now_utc();
+        let now = cluster::pki::now();
         // The CA may have been rotated since the last request.
         let pki = self.config.pki.clone();
         let ca = self.files.run(move || CertificateAuthority::load(&pki, "ca")).await;

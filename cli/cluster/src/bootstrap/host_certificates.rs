@@ -14,7 +14,7 @@ use crate::bootstrap::{local_provisioning, worker_join};
 use crate::files;
 use crate::pki::ca_rotation::CAS;
 use crate::pki::cluster_cas::{ClusterCas, ETCD_CA, ETCD_CLIENT, PER_MASTER, issue_for_master};
-use crate::pki::node_cert_rotation::NodeCertificates;
+use crate::pki::node_credentials::NodeCertificates;
 use crate::pki::x509;
 
 const DAY_SECONDS: i64 = 24 * 3600;

@@ -6,21 +6,18 @@
 //! Node. A worker registers its Node only after it has saved its certificate, so an interrupted join can be
 //! repeated.
 
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use auth::JoinToken;
 use http::Uri;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use time::OffsetDateTime;
 
 use crate::bootstrap::join_client::JoinClient;
-use crate::components::Components;
 use crate::files;
 use crate::pki::cluster_cas::tolerate;
-use crate::pki::node_cert_rotation::NodeCertificates;
+use crate::pki::node_credentials::{JoinResponse, NodeCertificates, load_saved};
 use crate::pki::node_renewal::{self, Outcome};
 use crate::pki::x509::{self, CertKeyPair, CertificateAuthority, Subject};
 
@@ -34,28 +31,6 @@ pub struct JoinRequest {
     pub node_name: String,
     /// The CSR, PEM-encoded.
     pub certificate_request: String,
-}
-
-/// The body of a join response.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct JoinResponse {
-    /// The node's client and serving certificate, PEM-encoded.
-    pub certificate: String,
-    /// The cluster CA certificate, PEM-encoded.
-    pub ca: String,
-    /// The URLs of all masters.
-    pub servers: Vec<String>,
-    /// The cluster IP of the DNS Service.
-    pub cluster_dns: IpAddr,
-    /// The DNS domain, such as `cluster.local`.
-    pub cluster_domain: String,
-    /// The CIDR of cluster IPs.
-    pub service_cidr: String,
-    /// The CIDR that contains every node's pod CIDR.
-    pub pod_cidr: String,
-    /// The built-in components that the cluster uses.
-    pub components: Components,
 }
 
 /// Joins the cluster through the first of `servers` that responds.
@@ -75,12 +50,6 @@ pub async fn join(
     Ok((response, pair))
 }
 
-/// Returns true if the Node's Ready condition is `True`.
-pub fn is_ready(node: &Value) -> bool {
-    let conditions = node["status"]["conditions"].as_array();
-    conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"))
-}
-
 /// Returns the join response and node certificates saved by an earlier run, or joins the cluster if they are
 /// missing, or have expired and the masters refuse to renew them.
 pub async fn load_or_join(
@@ -93,7 +62,7 @@ pub async fn load_or_join(
         Err(_) => token()?,
         Ok((_, certificates)) => {
             // If no master responds, the worker starts anyway and keeps asking.
-            let is_expired = !certificates.are_valid(OffsetDateTime::now_utc());
+            let is_expired = !certificates.are_valid(crate::pki::now());
             if !is_expired || node_renewal::renew(dir, servers).await.ok() != Some(Outcome::Rejected) {
                 ensure_same_name(dir, name)?;
                 return load_saved(dir);
@@ -168,11 +137,6 @@ pub fn ensure_same_name(dir: &Path, name: &str) -> Result<()> {
         dir.display()
     );
     Ok(())
-}
-
-/// Reads the join response and node certificates saved by an earlier run.
-pub fn load_saved(dir: &Path) -> Result<(JoinResponse, NodeCertificates)> {
-    Ok((files::read_json(&dir.join("cluster.json"))?, NodeCertificates::read(dir)?))
 }
 
 /// Returns the directory for a cluster's sockets on this host. It is under /run because socket paths must be

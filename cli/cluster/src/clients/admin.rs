@@ -1,29 +1,27 @@
-//! A minimal admin client for the masters, used by `xebec up`, `xebec status`, `xebec token` and `xebec
-//! snapshot`. It opens one connection per request.
+//! The administrator's requests to the masters, for `xebec up`, `xebec status`, `xebec token` and similar commands.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use auth::JoinToken;
-use bytes::Bytes;
 use client::tls::{ClientTls, Trust};
-use client::transport::{get, request_once};
 use endpoints::leader::{LEADER_PATH, Leader};
 use endpoints::status::{STATUS_PATH, Status};
 use futures::future::BoxFuture;
-use http::{Method, Request, StatusCode, Uri};
+use http::{Method, StatusCode};
 use jiff::Timestamp;
+use rest::{Api, Direct, Reply};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
 use crate::bootstrap::multi_host::{self, SharedConfig};
-use crate::bootstrap::worker_join::is_ready;
 use crate::files;
+use crate::node_conditions::is_ready;
 use crate::pki::x509;
-use crate::succession::{self, Announcement};
+use crate::succession;
 
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Lets a Node have 32 KiB, with its list of images, within [`RESPONSE_BYTES_MAX`].
@@ -43,7 +41,7 @@ pub struct Masters {
     /// The directory that contains the CAs and the admin certificate.
     pub pki: PathBuf,
     /// The client of the kubeconfig that takes the place of that directory, if there is one.
-    pub remote: Option<ctl::Api>,
+    pub remote: Option<Api>,
 }
 
 impl Masters {
@@ -70,11 +68,8 @@ impl Masters {
         let urls = self.urls.iter().map(|(_, url)| url.clone()).filter(|url| !url.is_empty());
         let Some(api) = &self.remote else { return Admin::new(&self.pki, urls) };
         // The kubeconfig's server comes first, because a load balancer may be the only way in.
-        let clients = std::iter::once(api.server())
-            .chain(urls)
-            .map(|url| Ok((url.parse()?, api.at(&url)?)))
-            .collect::<Result<Vec<(Uri, _)>>>()?;
-        let servers = clients.iter().map(|(server, _)| server.clone()).collect();
+        let servers: Vec<String> = std::iter::once(api.server()).chain(urls).collect();
+        let clients = servers.iter().map(|url| api.at(url)).collect::<Result<_>>()?;
         Ok(Admin { credentials: Credentials::Kubeconfig(clients), servers })
     }
 }
@@ -91,13 +86,13 @@ pub struct HistoryStart {
 enum Credentials {
     AdminCertificate(ClientTls),
     /// A client for each master.
-    Kubeconfig(Vec<(Uri, ctl::Api)>),
+    Kubeconfig(Vec<Api>),
 }
 
 /// A client that authenticates with the cluster's admin certificate or with a kubeconfig.
 pub struct Admin {
     credentials: Credentials,
-    servers: Vec<Uri>,
+    servers: Vec<String>,
 }
 
 impl Admin {
@@ -110,38 +105,33 @@ impl Admin {
     pub fn new(pki: &Path, urls: impl Iterator<Item = String>) -> Result<Admin> {
         let admin = x509::read_pair(&pki.join("admin.crt"), &pki.join("admin.key"))?;
         let ca_pem = files::read_to_string(&pki.join("ca.crt"))?;
-        let servers = urls.map(|url| Ok(url.parse()?)).collect::<Result<_>>()?;
         let tls = ClientTls { trust: Trust::Ca(ca_pem), identity: Some((admin.cert, admin.key)) };
-        Ok(Admin { credentials: Credentials::AdminCertificate(tls), servers })
+        Ok(Admin { credentials: Credentials::AdminCertificate(tls), servers: urls.collect() })
     }
 
-    async fn send(&self, request: Request<Bytes>) -> Result<(StatusCode, Bytes)> {
-        self.send_within(request, REQUEST_TIMEOUT).await
+    /// Returns a client for the master at `url`. With the admin certificate, each request has its own connection.
+    fn client(&self, url: &str) -> Result<Api> {
+        match &self.credentials {
+            Credentials::AdminCertificate(tls) => {
+                let mut api = Api::direct(url, tls, Direct::default())?;
+                api.response_bytes_max = RESPONSE_BYTES_MAX;
+                Ok(api)
+            }
+            Credentials::Kubeconfig(clients) => {
+                let client = clients.iter().find(|api| api.server() == url.trim_end_matches('/'));
+                client.cloned().context("the master has no known address")
+            }
+        }
     }
 
-    fn send_within(
-        &self,
-        request: Request<Bytes>,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<(StatusCode, Bytes)>> {
-        Box::pin(async move {
-            let pending = async {
-                match &self.credentials {
-                    Credentials::AdminCertificate(tls) => {
-                        request_once(tls, None, request, RESPONSE_BYTES_MAX)
-                            .await
-                            .map_err(|error| anyhow!("{error}"))
-                    }
-                    Credentials::Kubeconfig(clients) => {
-                        let client = clients
-                            .iter()
-                            .find(|(server, _)| server.authority() == request.uri().authority());
-                        client.context("the master has no known address")?.1.exchange(request).await
-                    }
-                }
-            };
-            tokio::time::timeout(timeout, Box::pin(pending)).await.context("request timed out")?
-        })
+    async fn get(&self, url: &str, path: &str) -> Result<Reply> {
+        self.client(url)?.request(Method::GET, path, None, REQUEST_TIMEOUT).await
+    }
+
+    async fn get_json<T: DeserializeOwned>(&self, url: &str, path: &str) -> Result<T> {
+        let reply = self.get(url, path).await?;
+        ensure!(reply.status.is_success(), "{}", reply.text());
+        Ok(serde_json::from_slice(&reply.body)?)
     }
 
     /// Tries each master in order and returns the first response.
@@ -154,18 +144,8 @@ impl Admin {
         Box::pin(async move {
             let mut last = anyhow!("the cluster has no masters");
             for server in &self.servers {
-                let mut request = get(server, path)?;
-                *request.method_mut() = method.clone();
-                if let Some(body) = body {
-                    request
-                        .headers_mut()
-                        .insert("content-type", http::HeaderValue::from_static("application/json"));
-                    *request.body_mut() = serde_json::to_vec(body)?.into();
-                }
-                match self.send(request).await {
-                    Ok((status, bytes)) => {
-                        return Ok((status, serde_json::from_slice(&bytes).unwrap_or(Value::Null)));
-                    }
+                match self.client(server)?.request(method.clone(), path, body, REQUEST_TIMEOUT).await {
+                    Ok(reply) => return Ok((reply.status, reply.json())),
                     Err(error) => last = error,
                 }
             }
@@ -175,16 +155,15 @@ impl Admin {
 
     /// Polls `/readyz` of the master at `url` until it succeeds or the deadline passes.
     pub async fn wait_ready(&self, url: &str, deadline: Instant) -> Result<()> {
-        let server: Uri = url.parse()?;
         loop {
-            let response = self.send(get(&server, "/readyz")?).await;
-            if matches!(&response, Ok((StatusCode::OK, _))) {
+            let response = self.get(url, "/readyz").await;
+            if matches!(&response, Ok(Reply { status: StatusCode::OK, .. })) {
                 return Ok(());
             }
             if Instant::now() >= deadline {
                 match response {
-                    Ok((status, body)) => {
-                        bail!("{url} is not ready: {status} {}", String::from_utf8_lossy(&body))
+                    Ok(reply) => {
+                        bail!("{url} is not ready: {} {}", reply.status, reply.text())
                     }
                     Err(error) => return Err(error.context(format!("{url} is unreachable"))),
                 }
@@ -195,58 +174,49 @@ impl Admin {
 
     /// Asks the master at `url` how far back the history reaches.
     pub async fn history_start(&self, url: &str) -> Result<HistoryStart> {
-        let (status, body) =
-            self.send(get(&url.parse()?, "/xebec/v1/changes?sinceOnly=true&oldest=true")?).await?;
-        ensure!(status.is_success(), "{url} responded with {status}");
-        Ok(HistoryStart::deserialize(&serde_json::from_slice::<Value>(&body)?["oldest"])?)
+        let reply = self.get(url, "/xebec/v1/changes?sinceOnly=true&oldest=true").await?;
+        ensure!(reply.status.is_success(), "{url} responded with {}", reply.status);
+        Ok(HistoryStart::deserialize(&reply.json()["oldest"])?)
     }
 
     /// Asks the master at `url` whether it is ready, and returns its failed checks if it is not.
     pub async fn failed_checks(&self, url: &str) -> Result<Option<String>> {
-        let (status, body) = self.send(get(&url.parse()?, "/readyz")?).await?;
-        let body = String::from_utf8_lossy(&body);
+        let reply = self.get(url, "/readyz").await?;
+        let body = reply.text();
         let failed: Vec<&str> = body.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
-        let reason = if failed.is_empty() { status.to_string() } else { failed.join("; ") };
-        Ok((!status.is_success()).then_some(reason))
+        let reason = if failed.is_empty() { reply.status.to_string() } else { failed.join("; ") };
+        Ok((!reply.status.is_success()).then_some(reason))
     }
 
     /// Succeeds if the master at `url` completes a linearizable read, which takes a quorum.
     pub async fn confirm_quorum(&self, url: &str) -> Result<()> {
-        let server = url.parse()?;
-        let (mut status, mut body) = self.send(get(&server, "/api/v1/namespaces/default")?).await?;
-        if status == StatusCode::FORBIDDEN {
+        let mut reply = self.get(url, "/api/v1/namespaces/default").await?;
+        if reply.status == StatusCode::FORBIDDEN {
             // The user may see the status but no object. The master's own latest read is then the best evidence.
-            (status, body) = self.send(get(&server, "/readyz/store")?).await?;
+            reply = self.get(url, "/readyz/store").await?;
         }
-        ensure!(status.is_success() || status == StatusCode::NOT_FOUND, "{}", String::from_utf8_lossy(&body));
+        ensure!(reply.status.is_success() || reply.status == StatusCode::NOT_FOUND, "{}", reply.text());
         Ok(())
     }
 
     /// Returns the leader lease as seen by the master at `url`.
     pub async fn leader(&self, url: &str) -> Result<Leader> {
-        let (status, body) = self.send(get(&url.parse()?, LEADER_PATH)?).await?;
-        ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
-        Ok(serde_json::from_slice(&body)?)
+        self.get_json(url, LEADER_PATH).await
     }
 
     /// Returns the status of the master at `url` and of its store member.
     pub async fn status(&self, url: &str) -> Result<Status> {
-        let (status, body) = self.send(get(&url.parse()?, STATUS_PATH)?).await?;
-        ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
-        Ok(serde_json::from_slice(&body)?)
+        self.get_json(url, STATUS_PATH).await
     }
 
     /// Returns which cluster the master at `url` belongs to. One that must not serve responds too.
-    pub async fn announcement(&self, url: &str) -> Result<Announcement> {
-        let (status, body) = self.send(get(&url.parse()?, succession::PATH)?).await?;
-        ensure!(status.is_success(), "{}", String::from_utf8_lossy(&body));
-        Ok(serde_json::from_slice(&body)?)
+    pub async fn announcement(&self, url: &str) -> Result<succession::Response> {
+        self.get_json(url, succession::PATH).await
     }
 
     /// Returns the version of the master at `url`, such as `v1.36.0+xebec.0.2.0`.
     pub async fn version(&self, url: &str) -> Result<String> {
-        let (_, body) = self.send(get(&url.parse()?, "/version")?).await?;
-        let info: Value = serde_json::from_slice(&body)?;
+        let info = self.get(url, "/version").await?.json();
         Ok(info["gitVersion"].as_str().context("the response has no gitVersion")?.to_owned())
     }
 
@@ -257,22 +227,10 @@ impl Admin {
         path: &str,
         request: &impl Serialize,
     ) -> Result<T> {
-        Ok(serde_json::from_slice(&self.post(url, path, serde_json::to_vec(request)?).await?)?)
-    }
-
-    fn post<'a>(&'a self, url: &'a str, path: &'a str, body: Vec<u8>) -> BoxFuture<'a, Result<Bytes>> {
-        Box::pin(async move {
-            let mut request = get(&url.parse()?, path)?;
-            *request.method_mut() = Method::POST;
-            request.headers_mut().insert("content-type", http::HeaderValue::from_static("application/json"));
-            *request.body_mut() = body.into();
-            let (status, body) = self.send_within(request, WRITE_TIMEOUT).await?;
-            if !status.is_success() {
-                let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-                bail!("{status}: {}", error["message"].as_str().unwrap_or_default());
-            }
-            Ok(body)
-        })
+        let body = serde_json::to_value(request)?;
+        let reply = self.client(url)?.request(Method::POST, path, Some(&body), WRITE_TIMEOUT).await?;
+        ensure!(reply.status.is_success(), "{}: {}", reply.status, reply.message());
+        Ok(serde_json::from_slice(&reply.body)?)
     }
 
     /// Lists all Nodes through the master at `url`.
@@ -280,9 +238,9 @@ impl Admin {
         let (mut nodes, mut token) = (Vec::new(), String::new());
         loop {
             let path = format!("/api/v1/nodes?limit={NODES_PER_PAGE}&continue={token}");
-            let (status, body) = self.send(get(&url.parse()?, &path)?).await?;
-            let mut page: Value = serde_json::from_slice(&body).unwrap_or_default();
-            ensure!(status.is_success(), "failed to list nodes: {}", page["message"]);
+            let reply = self.get(url, &path).await?;
+            let mut page = reply.json();
+            ensure!(reply.status.is_success(), "failed to list nodes: {}", page["message"]);
             if let Some(items) = page.get_mut("items").and_then(Value::as_array_mut) {
                 nodes.append(items);
             }

@@ -20,11 +20,11 @@ use client::metrics::{Gauge, Metric};
 use component_base::{Backoff, Health, Impact, Job};
 use http::Uri;
 use serde_json::json;
-use time::OffsetDateTime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::files;
+use crate::pki::node_credentials::{NodeCertificates, Purpose};
 use crate::pki::node_renewal::{self, KEY_ANNOTATION, Outcome};
 use crate::pki::x509::{self, CertKeyPair, Subject, is_due};
 
@@ -72,57 +72,6 @@ static CLIENT_METRICS: Metrics = Metrics::new(
 static SERVING_METRICS: Metrics =
     Metrics::new("kubelet_certificate_manager_server_ttl_seconds", "kubelet_server_expiration_renew_errors");
 
-/// The purpose of a node certificate.
-#[derive(Clone, Copy, Debug)]
-pub enum Purpose {
-    /// Authenticates the node to the API server.
-    Client,
-    /// Authenticates the kubelet to its clients.
-    Serving,
-}
-
-impl Purpose {
-    /// Returns the file name. The certificate and key share one file so that they are replaced atomically.
-    fn file(self) -> &'static str {
-        match self {
-            Purpose::Client => "client.pem",
-            Purpose::Serving => "serving.pem",
-        }
-    }
-}
-
-/// A node's certificates, each bundled with its private key, PEM-encoded.
-pub struct NodeCertificates {
-    /// The client certificate and its key.
-    pub client: String,
-    /// The serving certificate and its key.
-    pub serving: String,
-}
-
-impl NodeCertificates {
-    /// Reads the certificates from a worker's directory.
-    pub fn read(dir: &Path) -> Result<NodeCertificates> {
-        let read = |purpose: Purpose| files::read_to_string(&dir.join(purpose.file()));
-        Ok(NodeCertificates { client: read(Purpose::Client)?, serving: read(Purpose::Serving)? })
-    }
-
-    /// Saves the certificate issued on joining as both the client and the serving certificate.
-    pub(crate) fn joined(dir: &Path, pair: &CertKeyPair) -> Result<NodeCertificates> {
-        let pem = pair.pem();
-        for purpose in [Purpose::Client, Purpose::Serving] {
-            files::write_secret(&dir.join(purpose.file()), pem.as_bytes())?;
-        }
-        Ok(NodeCertificates { client: pem.clone(), serving: pem })
-    }
-
-    /// Returns true if neither certificate has expired.
-    pub(crate) fn are_valid(&self, now: OffsetDateTime) -> bool {
-        let is_valid =
-            |pem: &String| x509::validity(pem).is_ok_and(|validity| now.unix_timestamp() < validity.end);
-        is_valid(&self.client) && is_valid(&self.serving)
-    }
-}
-
 /// Renews the certificates of one node.
 pub struct CertificateRotator<'a> {
     /// The directory in which the certificates are stored.
@@ -162,7 +111,7 @@ impl CertificateRotator<'_> {
         let mut ca = self.ca.clone();
         let (mut backoff, mut next_attempt) = (RETRY, Instant::now());
         let is_fresh = |pem: &str| {
-            let now = OffsetDateTime::now_utc().unix_timestamp();
+            let now = crate::pki::now().unix_timestamp();
             let is_in_time = x509::validity(pem).is_ok_and(|validity| match purpose {
                 // Whether the masters accept a client certificate is up to their clocks; see `stay_admitted`.
                 Purpose::Client => !is_due(&validity, percent, now),
@@ -196,7 +145,7 @@ impl CertificateRotator<'_> {
             }
             let expiry = x509::validity(&pem).map_or(0, |validity| validity.end);
             let _scrape_hook = client::metrics::before_scrape(move || {
-                metrics.ttl.with([]).set((expiry - OffsetDateTime::now_utc().unix_timestamp()) as f64);
+                metrics.ttl.with([]).set((expiry - crate::pki::now().unix_timestamp()) as f64);
             });
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
@@ -221,7 +170,7 @@ impl CertificateRotator<'_> {
         loop {
             let pem =
                 tokio::fs::read_to_string(self.dir.join(Purpose::Client.file())).await.unwrap_or_default();
-            let now = OffsetDateTime::now_utc().unix_timestamp();
+            let now = crate::pki::now().unix_timestamp();
             let is_valid = x509::validity(&pem).is_ok_and(|validity| validity.contains(&now));
             // Where the clocks disagree, the masters' may be corrected at any moment.
             let interval = if is_valid { CONFIRM_INTERVAL } else { CONFIRM_RETRY.max() };
@@ -337,26 +286,5 @@ async fn signed(requests: &Api<CertificateSigningRequest>, name: &str) -> Result
             bail!("the CertificateSigningRequest {name} is {}: {message}", failure.type_);
         }
         tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::pki::x509::{CertificateAuthority, LEAF_LIFETIME};
-
-    #[test]
-    fn join_certificate_is_saved_for_client_and_serving_use() -> Result<()> {
-        let tmp = tempfile::tempdir()?;
-        let (dir, now) = (tmp.path(), OffsetDateTime::UNIX_EPOCH);
-        assert!(NodeCertificates::read(dir).is_err());
-        let ca = CertificateAuthority::load_or_create(dir, "ca", "test", now)?;
-        let pair = ca.issue(&Subject::default(), LEAF_LIFETIME, now)?;
-        let saved = NodeCertificates::joined(dir, &pair)?;
-        let read = NodeCertificates::read(dir)?;
-        assert_eq!([&read.client, &read.serving], [&saved.client; 2]);
-        assert!(read.are_valid(now) && read.are_valid(now + LEAF_LIFETIME - time::Duration::SECOND));
-        assert!(!read.are_valid(now + LEAF_LIFETIME));
-        Ok(())
     }
 }

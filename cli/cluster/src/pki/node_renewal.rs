@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::bootstrap::worker_join::{is_ready, load_saved};
-use crate::pki::node_cert_rotation::NodeCertificates;
+use crate::node_conditions::is_ready;
+use crate::pki::node_credentials::{NodeCertificates, load_saved};
 use crate::pki::x509::{self, CertKeyPair, Subject};
 
 /// The URL path of the endpoint.

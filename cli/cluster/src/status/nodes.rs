@@ -1,9 +1,10 @@
 //! What `xebec status` takes from a Node.
 
+use cluster_probes::Mutant;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::bootstrap::worker_join::is_ready;
+use crate::node_conditions::is_ready;
 
 /// The reason with which a worker marks a `False` condition whose message is a warning.
 const WARNINGS_ONLY: &str = "WarningsOnly";
@@ -51,6 +52,7 @@ impl Node {
             .into_iter()
             .flatten()
             .any(|taint| taint["key"] == fencing::TAINT)
+            && !Mutant::StatusIgnoresFence.is_active()
         {
             node.problems.push(
                 "Fenced: it has stopped renewing its lease; check its worker and its network".to_owned(),

@@ -18,8 +18,6 @@ use crate::terminal;
 
 /// The annotation that says why a revision was made.
 pub(super) const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
-/// The annotation with the revision of a Deployment or of its ReplicaSet.
-pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
 
 /// Follow, restart, pause or revert the rollout of a Deployment, DaemonSet or StatefulSet.
 #[derive(Args, Clone, Debug)]

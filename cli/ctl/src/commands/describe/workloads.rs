@@ -1,11 +1,11 @@
 //! The layouts of the kinds that run pods.
 
+use apimachinery::json::{fields, items, text};
 use serde_json::Value;
 
 use super::page::{Page, joined, or_none, time};
 use super::pod;
-use crate::api::{fields, items, text};
-use crate::commands::rollout::REVISION;
+use crate::annotations::REVISION;
 use crate::printers::event::age;
 use crate::printers::go_text;
 use crate::selection::selector_text;

@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::{fields, text};
 use clap::Args;
 use serde_json::Value;
 
-use super::{CHANGE_CAUSE, REVISION, Workloads};
-use crate::api::{fields, remove, text};
+use super::{CHANGE_CAUSE, Workloads};
+use crate::annotations::REVISION;
 use crate::commands::describe;
 use crate::commands::dry_run::DryRun;
 use crate::commands::mutation::map_at;
+use crate::json_pointer::remove;
 use crate::printers::diff::LAST_APPLIED;
 use crate::printers::table::align_tabs;
 use crate::printers::{Printer, title};

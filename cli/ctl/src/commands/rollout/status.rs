@@ -4,11 +4,11 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use clap::{ArgAction, Args};
 use serde_json::{Value, json};
 
-use super::REVISION;
-use crate::api::{items, text};
+use crate::annotations::REVISION;
 use crate::point_in_time::{parse_duration, time_limit};
 use crate::printers::json_line;
 use crate::selection::{Selection, Target};
