@@ -1,7 +1,6 @@
 //! Backups of a cluster: the keys that they carry, and the directories and buckets that hold them. The counterpart
 //! is k3s's `etcd-snapshot`.
 
-mod attachment;
 pub mod backup_file;
 pub mod cluster_keys;
 pub mod location;

@@ -12,7 +12,7 @@
 //!
 //! Frames are written over zeros, so a power loss leaves sectors of zeros. `blank` is the number of such sectors
 //! that the body has by itself, and `parity` protects it and the length. With them, [`is_unfinished`] tells a
-//! torn write from damage. Release 0.2.0 left both zero.
+//! torn write from damage.
 
 use bytes::{Buf, BufMut, BytesMut};
 use store_api::{LogIndex, MemberId, Term};
@@ -31,6 +31,8 @@ pub(crate) const TERMINATOR_BYTES: usize = 64;
 pub(crate) const SECTOR_BYTES: usize = 512;
 
 const MAGIC: &[u8; 8] = b"XEBECLOG";
+/// The last byte of an encoded [`Meta`]. It is part of the format, but has no meaning.
+const META_RESERVED: u8 = 0;
 
 /// A segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,8 +107,6 @@ pub(crate) struct Meta {
     pub(crate) purged: Option<LogPosition>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogPosition>,
-    /// See [`crate::Recovered::is_incomplete`].
-    pub(crate) is_incomplete: bool,
 }
 
 /// The body of a frame.
@@ -184,7 +184,7 @@ impl Body<'_> {
                 put_option(out, meta.purged, put_position);
                 put_option(out, meta.vote, put_vote);
                 put_option(out, meta.committed, put_position);
-                out.put_u8(u8::from(meta.is_incomplete));
+                out.put_u8(META_RESERVED);
             }
         }
     }
@@ -284,12 +284,15 @@ pub(crate) fn body(bytes: &[u8], generation: u64) -> Option<Body<'_>> {
         TRUNCATE => Body::TruncateAfter(take_option(&mut rest, |rest| take_u64(rest).map(LogIndex))?),
         PURGED => Body::Purged(take_position(&mut rest)?),
         WATERMARK => Body::Watermark,
-        META => Body::Meta(Meta {
-            purged: take_option(&mut rest, take_position)?,
-            vote: take_option(&mut rest, take_vote)?,
-            committed: take_option(&mut rest, take_position)?,
-            is_incomplete: take_bool(&mut rest)?,
-        }),
+        META => {
+            let meta = Meta {
+                purged: take_option(&mut rest, take_position)?,
+                vote: take_option(&mut rest, take_vote)?,
+                committed: take_option(&mut rest, take_position)?,
+            };
+            rest = rest.strip_prefix(&[META_RESERVED])?;
+            Body::Meta(meta)
+        }
         _ => return None,
     };
     rest.is_empty().then_some(body)
@@ -390,7 +393,6 @@ mod tests {
             purged: Some(position),
             vote: Some(vote),
             committed: Some(position),
-            is_incomplete: true,
         }));
     }
 
@@ -409,7 +411,7 @@ mod tests {
         assert_eq!(Header::decode(&later), Err(BadHeader::Format(2)));
     }
 
-    /// A frame written by release 0.2.0, which all later releases must be able to read.
+    /// A frame of the first format, which all later releases must be able to read.
     #[test]
     fn format_1_stays_readable() {
         let frame = "1b0000004d50272205000000000000000400000000000000010000000100000001000000000000\

@@ -181,8 +181,7 @@ async fn settle<F: DiskFile>(segment: &Segment<F>) -> Result<(), DiskFailure> {
     Ok(())
 }
 
-/// Keeps up to the configured number of spares that have the configured size, and removes the rest. Those that
-/// release 0.2.0 made from old segments start with a header, and are removed too.
+/// Keeps up to the configured number of spares that have the configured size and start blank, and removes the rest.
 async fn keep_usable_spares<E: Env>(
     env: &E,
     found: Vec<PathBuf>,

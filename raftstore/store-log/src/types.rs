@@ -58,9 +58,6 @@ pub struct Recovered {
     pub state: LogState,
     /// The torn tail that this recovery truncated, if any.
     pub torn_tail: Option<TornTail>,
-    /// Whether release 0.2.0 marked the log as possibly lacking entries that it acknowledged. Its member must
-    /// never vote again.
-    pub is_incomplete: bool,
 }
 
 /// The location of a truncated torn tail.

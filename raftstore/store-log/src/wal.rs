@@ -379,7 +379,6 @@ fn recovered<F>(found: &Replayed<F>) -> Recovered {
             committed: found.meta.committed,
         },
         torn_tail: found.torn_tail.clone(),
-        is_incomplete: found.meta.is_incomplete,
     }
 }
 

@@ -104,7 +104,7 @@ fn difference(
 async fn completed_writes_survive_reopening() -> TestResult {
     let dir = tempfile::tempdir()?;
     let (log, fresh) = open(dir.path()).await?;
-    assert_eq!(fresh, Recovered { state: Default::default(), torn_tail: None, is_incomplete: false });
+    assert_eq!(fresh, Recovered { state: Default::default(), torn_tail: None });
     let vote = Vote { term: Term(7), voted_for: Some(MemberId(3)), committed: true };
     append(&log, (0..40).map(|index| entry(index, 3000)).collect()).await?;
     log.save_vote(Vote { term: Term(6), ..Vote::default() }).await?;
@@ -120,7 +120,7 @@ async fn completed_writes_survive_reopening() -> TestResult {
 
     for _ in 0..3 {
         let (log, recovered) = open(dir.path()).await?;
-        assert_eq!(recovered, Recovered { state, torn_tail: None, is_incomplete: false });
+        assert_eq!(recovered, Recovered { state, torn_tail: None });
         assert_eq!(recovered.state.vote, Some(vote));
         assert_eq!(recovered.state.committed, Some(position(30)));
         let mut expected: Vec<LogEntry> = (5..36).map(|index| entry(index, 3000)).collect();

@@ -39,8 +39,6 @@ use crate::yield_now::yield_now;
 const MAGIC: &[u8] = b"xebec snapshot";
 /// The format that is written.
 const FORMAT: u32 = 3;
-/// The number under which release 0.2.0 writes the same format if the snapshot has no origins.
-const FORMAT_WITHOUT_ORIGINS: u32 = 2;
 /// Approximate encoded size of one revision's provenance.
 const ORIGIN_BYTES: usize = 48;
 /// Number of frames whose values are fetched together. History is ordered by superseding revision, not in
@@ -69,6 +67,12 @@ pub enum SnapshotError {
     /// The snapshot's format version is not supported.
     #[error("unsupported snapshot format {0}")]
     Unsupported(u32),
+    /// The snapshot has a format that is no longer read.
+    #[error(
+        "the snapshot was written by Xebec 0.2.0 or earlier, whose format is no longer supported; restore it with \
+         that release and export the data"
+    )]
+    Obsolete,
     /// The snapshot is corrupt.
     #[error("snapshot is corrupt in the frame at offset {at}: {what}")]
     Corrupt {
@@ -483,7 +487,10 @@ impl SnapshotReader {
             return Err(self.corrupt(Corruption::Magic));
         }
         let format = decoder.u64().and_then(|format| u32::try_from(format).ok()).unwrap_or(u32::MAX);
-        if ![FORMAT, FORMAT_WITHOUT_ORIGINS].contains(&format) {
+        if format < FORMAT {
+            return Err(SnapshotError::Obsolete);
+        }
+        if format > FORMAT {
             return Err(SnapshotError::Unsupported(format));
         }
         let mut number = || decoder.u64();

@@ -79,7 +79,6 @@ pub(crate) struct DataDirContents {
     pub(crate) terms: Vec<(LogIndex, Term)>,
     /// The revision after the last entry known to be committed.
     pub(crate) committed_revision: Revision,
-    pub(crate) is_incomplete: bool,
     /// The last entry covered by the snapshot.
     pub(crate) snapshot_at: LogIndex,
 }
@@ -136,15 +135,7 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<DataDirContents, StartError>
     log.close().await;
     let membership = MembershipWire::of(machine.membership());
     let state = machine.into_state().ok_or_else(|| failed(io::Error::other("the state is still in use")))?;
-    Ok(DataDirContents {
-        state,
-        log: recovered.state,
-        membership,
-        terms,
-        committed_revision,
-        is_incomplete: recovered.is_incomplete,
-        snapshot_at,
-    })
+    Ok(DataDirContents { state, log: recovered.state, membership, terms, committed_revision, snapshot_at })
 }
 
 /// Writes `state`, which must be at [`RESTORED_AT`], into an empty data directory as the initial state of a

@@ -23,6 +23,12 @@ pub enum StartError {
         /// The configured member ID.
         member: MemberId,
     },
+    /// The data directory has a format that is no longer read. Its data has not been changed.
+    #[error(
+        "data directory was created by Xebec 0.2.0 or earlier, whose format is no longer supported; export the \
+         data with the binary that last ran on it, and start with an empty directory"
+    )]
+    Obsolete,
     /// The data directory is corrupt or quarantined.
     #[error(
         "data directory is corrupt: {0}; move it aside, remove this member from the cluster and add it \

@@ -56,8 +56,9 @@ pub struct Survivor {
     pub terms: Vec<(LogIndex, Term)>,
     /// Chain hashes at a sample of revisions.
     pub hashes: Vec<(Revision, u64)>,
-    /// Whether release 0.2.0 marked the log as incomplete, so that the member never votes again.
-    pub is_incomplete: bool,
+    /// Always false. A host that has not been upgraded yet rejects a summary that lacks this field.
+    #[serde(default)]
+    is_incomplete: bool,
 }
 
 impl Survivor {
@@ -88,7 +89,7 @@ pub async fn inspect<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
     };
     data_dir::check_quarantine(env).await?;
     let failed = |source| StartError::Io { what: "failed to inspect the state", source };
-    let DataDirContents { state, log, membership, terms, committed_revision, is_incomplete, snapshot_at } =
+    let DataDirContents { state, log, membership, terms, committed_revision, snapshot_at } =
         backup::read(env).await?;
     let committed = log.committed.map_or(snapshot_at, |committed| committed.index.max(snapshot_at));
     let view = state.view();
@@ -118,7 +119,7 @@ pub async fn inspect<E: Env>(env: &E) -> Result<(Survivor, Mvcc), StartError> {
         members: membership.members.into_iter().map(|(_, member)| member).collect(),
         terms,
         hashes,
-        is_incomplete,
+        is_incomplete: false,
     };
     Ok((survivor, state))
 }
@@ -223,9 +224,7 @@ pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan
         return Err(RecoveryError::StillRunning { name, address });
     }
     let all: BTreeSet<MemberId> = chosen.voters.iter().flatten().copied().collect();
-    let votes = survivors.iter().filter(|one| !one.is_incomplete);
-    let votes: BTreeSet<MemberId> = votes.map(|one| one.member).collect();
-    if chosen.voters.iter().all(|set| set.intersection(&votes).count() > set.len() / 2) {
+    if chosen.voters.iter().all(|set| set.intersection(&survivor_ids).count() > set.len() / 2) {
         let survivors = all.intersection(&survivor_ids).count();
         return Err(RecoveryError::Majority { survivors, voters: all.len() });
     }
@@ -261,12 +260,6 @@ pub fn plan(survivors: &[Survivor], running: &BTreeSet<MemberId>) -> Result<Plan
         warnings.push(format!(
             "entries after {} may never have been acknowledged; they are kept",
             chosen.committed
-        ));
-    }
-    if chosen.is_incomplete {
-        warnings.push(format!(
-            "a torn tail was truncated from the log of {}, probably after a power loss",
-            chosen.name()
         ));
     }
     if !all.contains(&chosen.member) {
@@ -377,13 +370,6 @@ mod tests {
         let alive = plan(&[survivor(1, 3, 70, 2)], &[MemberId(3)].into());
         let message = alive.expect_err("recovery is rejected").to_string();
         assert!(message.contains("m3 is still running at host-3:2380"), "{message}");
-    }
-
-    #[test]
-    fn member_with_an_incomplete_log_does_not_count() {
-        let torn = || Survivor { is_incomplete: true, ..survivor(1, 3, 70, 2) };
-        assert!(plan_for(&[torn(), survivor(2, 3, 70, 2)]).is_ok());
-        check_rejected(&[torn(), survivor(2, 3, 70, 2), survivor(3, 3, 70, 2)], "3 of 3 voters survive");
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::backup::Backups;
 use crate::components::{Components, FailureCounters};
 use crate::config::ReplicaConfig;
 use crate::election::Election;
-use crate::encoding::raft_values::{LEGACY_INCARNATION, VoteWire, founding_membership, vote_from_stored};
+use crate::encoding::raft_values::{VoteWire, founding_membership, vote_from_stored};
 use crate::encoding::rpc::MembershipCall;
 use crate::error::{StartError, TransferError};
 use crate::leadership::monitor::{self, MembershipSender};
@@ -66,12 +66,9 @@ impl<E: Env> Replica<E> {
         // Validate the configuration before claiming the directory.
         let raft_config = raft_config(&config)?;
         data_dir::check_markers(&env).await?;
-        let mut incarnation = data_dir::check_identity(&env, &config).await?;
+        let incarnation = data_dir::check_identity(&env, &config).await?;
         let OpenedStorage { storage, machine, boot, is_empty } =
             Storage::open(&env, &config, history).await?;
-        if is_empty && incarnation == LEGACY_INCARNATION {
-            incarnation = data_dir::reincarnate(&env, &config).await?;
-        }
         if is_empty && config.bootstrap {
             found_cluster(&storage, &config).await?;
         }

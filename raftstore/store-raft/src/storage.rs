@@ -72,9 +72,6 @@ impl<E: Env> Storage<E> {
         history: Arc<dyn History>,
     ) -> Result<OpenedStorage<E>, StartError> {
         let (log, recovered) = Log::open(env, Path::new(LOG_DIR), config.log.clone()).await?;
-        if recovered.is_incomplete {
-            return Err(StartError::Damaged("release 0.2.0 had not finished catching up on it".to_owned()));
-        }
         let snapshots = SnapshotStore::open(env)
             .await
             .map_err(|source| StartError::Io { what: "failed to open the snapshot directory", source })?;

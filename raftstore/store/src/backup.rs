@@ -44,8 +44,8 @@ use crate::bootstrap::identity::{Identity, random_id};
 use crate::error::Error;
 use crate::replica;
 
-/// Distinguishes an attachment from the Raft metadata that a member's own snapshots carry in the same place.
-const ATTACHMENT_PREFIX: &[u8] = b"xebec:attachment:";
+/// Marks the cluster's keys in a backup of release 0.2.0. They can no longer be read, and Secrets are lost without them.
+const OBSOLETE_KEYS_PREFIX: &[u8] = b"xebec:attachment:";
 /// The amount that is read from a backup at a time.
 const READ_BYTES: usize = 64 << 10;
 
@@ -151,16 +151,13 @@ impl State {
 
     /// Loads a backup in the [`Format::Native`] format.
     pub fn parse(bytes: &[u8]) -> Result<State, BackupError> {
-        Ok(State::parse_with_attachment(bytes)?.0)
-    }
-
-    /// Like [`State::parse`], but also returns what release 0.2.0 attached to the backups of a cluster. It is
-    /// empty for any other backup.
-    pub fn parse_with_attachment(bytes: &[u8]) -> Result<(State, Vec<u8>), BackupError> {
         let mut reader = SnapshotReader::new();
         reader.push(bytes)?;
         let (state, extra) = reader.finish()?;
-        Ok((State(state), extra.strip_prefix(ATTACHMENT_PREFIX).unwrap_or_default().to_vec()))
+        if extra.starts_with(OBSOLETE_KEYS_PREFIX) {
+            return Err(store_mvcc::SnapshotError::Obsolete.into());
+        }
+        Ok(State(state))
     }
 
     /// Like [`State::parse`], for a backup that is not in memory.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use component_base::env;
 use futures::stream::{self, StreamExt};
 use registry::migration::Layout;
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ use crate::backup::cluster_keys::ClusterKeys;
 use crate::backup::location::Location;
 use crate::backup::recovery_key::RecoveryKey;
 use crate::backup::sealed::{self, Summary};
-use crate::backup::{attachment, series};
+use crate::backup::series;
 use crate::pki::encryption_keys;
 
 /// How to open a backup.
@@ -78,15 +79,8 @@ impl BackupFile {
             let contents = Contents { backup: parse(&bytes)?, history: None, keys: None };
             return Ok(BackupFile::verified(bytes, contents, None));
         }
-        let (state, attached) = State::parse_with_attachment(&bytes)
-            .context("neither an etcd snapshot nor a valid Xebec backup")?;
-        let id = attachment::recovery_key(&attached);
-        let mut keys = None;
-        if let (Some(id), Some(key)) = (&id, &options.recovery_key) {
-            ensure_recipient(id, key)?;
-            keys = Some(attachment::open(&attached, key)?);
-        }
-        Ok(BackupFile::verified(bytes, Contents::native(state, keys), id))
+        let state = State::parse(&bytes).context("neither an etcd snapshot nor a valid Xebec backup")?;
+        Ok(BackupFile::verified(bytes, Contents::native(state, None), None))
     }
 
     fn parse_sealed(bytes: Vec<u8>, options: &ReadOptions) -> Result<BackupFile> {
@@ -138,7 +132,7 @@ impl BackupFile {
             return BackupFile::read(location, options).await;
         }
         let names = location.list().await?;
-        let newest = series::newest(&names, jiff::Timestamp::now().as_second().unsigned_abs());
+        let newest = series::newest(&names, env::now().as_second().unsigned_abs());
         let file = location
             .join(newest.with_context(|| format!("{location} has no scheduled backup; name a file"))?);
         writeln!(io::stderr(), "using {}", file.to_string().escape_debug())?;

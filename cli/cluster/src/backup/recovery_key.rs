@@ -20,8 +20,6 @@ const FILE: &str = "recovery-key.pub";
 /// The Bech32 prefixes of the two halves, as `age-keygen` writes them.
 const IDENTITY_PREFIX: &str = "age-secret-key-";
 const RECIPIENT_PREFIX: &str = "age";
-/// Release 0.2.0 printed the same key as this and 64 hexadecimal digits.
-const HEX_PREFIX: &str = "xebec-recovery-";
 /// Where a service leaves the key. It is in memory, so it is on no disk and in no backup.
 pub const SERVICE_FILE: &str = "/run/xebec/recovery-key";
 
@@ -109,7 +107,7 @@ impl RecoveryKey {
     }
 
     /// Returns the secret that this key shares with the owner of the public key `peer`, unless that is invalid.
-    pub(super) fn agree(&self, peer: &[u8]) -> Option<Vec<u8>> {
+    fn agree(&self, peer: &[u8]) -> Option<Vec<u8>> {
         let peer = UnparsedPublicKey::new(&X25519, peer);
         agreement::agree(&self.private(), peer, (), |shared| Ok(shared.to_vec())).ok()
     }
@@ -137,12 +135,8 @@ impl FromStr for RecoveryKey {
 
     /// Finds the key in `text`, which may be the whole announcement.
     fn from_str(text: &str) -> Result<RecoveryKey> {
-        let key = text.split_whitespace().find_map(|word| match word.strip_prefix(HEX_PREFIX) {
-            Some(digits) => parse_hex(digits),
-            None => parse_bech32(IDENTITY_PREFIX, word),
-        });
-        key.map(RecoveryKey)
-            .context("expected AGE-SECRET-KEY-1 and 58 more characters, or a key of release 0.2.0")
+        let key = text.split_whitespace().find_map(|word| parse_bech32(IDENTITY_PREFIX, word));
+        key.map(RecoveryKey).context("expected AGE-SECRET-KEY-1 and 58 more characters")
     }
 }
 
@@ -199,9 +193,7 @@ mod tests {
         let key = RecoveryKey::generate();
         let recipient = key.recipient();
         assert_eq!(key.to_age().to_public(), recipient.to_age());
-        for text in [key.announcement(), format!("recovery key 1: {HEX_PREFIX}{}", hex::encode(key.0))] {
-            assert_eq!(text.parse::<RecoveryKey>()?.recipient(), recipient);
-        }
+        assert_eq!(key.announcement().parse::<RecoveryKey>()?.recipient(), recipient);
         for text in [recipient.to_string(), recipient.to_age().to_string()] {
             assert_eq!(text.parse::<Recipient>()?, recipient);
             assert!(text.parse::<RecoveryKey>().is_err());

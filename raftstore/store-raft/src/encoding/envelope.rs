@@ -33,8 +33,7 @@ pub(crate) const PROPOSAL_TARGET: &str = "store_raft::proposal";
 
 const BLANK: u8 = 0;
 const PROPOSAL: u8 = 1;
-/// Tag of a membership of release 0.2.0.
-const LEGACY_MEMBERSHIP: u8 = 2;
+// Tag 2 belonged to a format that is no longer read, and must not be reused.
 /// Tag of a timestamp followed by one proposal.
 const STAMPED: u8 = 3;
 /// Tag of a timestamp followed by length-prefixed proposals.
@@ -181,13 +180,9 @@ pub(crate) fn payload_from_bytes(bytes: Bytes) -> Result<Payload, CodecError> {
     match bytes.first() {
         Some(&BLANK) if bytes.len() == 1 => Ok(Payload::Blank),
         Some(&PROPOSAL | &STAMPED | &BATCHED) => Ok(Payload::Normal(Proposal { bytes })),
-        Some(&LEGACY_MEMBERSHIP) => {
-            let wire: MembershipWire = codec::decode(LEGACY_MEMBERSHIP, &bytes)?;
-            Ok(Payload::Membership(wire.into_membership(None)?))
-        }
         Some(&MEMBERSHIP) => {
             let (wire, incarnations): (MembershipWire, Incarnations) = codec::decode(MEMBERSHIP, &bytes)?;
-            Ok(Payload::Membership(wire.into_membership(Some(incarnations))?))
+            Ok(Payload::Membership(wire.into_membership(&incarnations)?))
         }
         Some(&found) => Err(CodecError::Format { found, known: MEMBERSHIP }),
         None => Err(CodecError::Empty),
@@ -211,7 +206,7 @@ mod tests {
         }
     }
 
-    /// These bytes were written by release 0.2.0 and must stay readable.
+    /// Existing logs contain these bytes, so they must stay readable.
     #[test]
     fn the_first_format_stays_readable() {
         let written: &[u8] = &[1, 1, 7, 1, 251, 44, 1, 1, 5, 1, b'u', 3, b'p', b'u', b't', 0, 0, 0, 0, 0, 0];
@@ -252,6 +247,6 @@ mod tests {
         }
         assert!(payload_from_bytes(Bytes::new()).is_err());
         assert!(payload_from_bytes(Bytes::from_static(&[9, 1])).is_err());
-        assert!(payload_from_bytes(Bytes::from_static(&[2, 255, 255])).is_err());
+        assert!(payload_from_bytes(Bytes::from_static(&[MEMBERSHIP, 255, 255])).is_err());
     }
 }

@@ -96,10 +96,7 @@ pub(crate) fn log_id_from_stored(position: LogPosition) -> RaftLogId {
     PositionWire { term: position.term, index: position.index }.log_id()
 }
 
-/// The incarnation of every data directory and member of release 0.2.0, which had none.
-pub(crate) const LEGACY_INCARNATION: Incarnation = Incarnation(0);
-
-/// The incarnations that a membership names. They are stored after it, except by release 0.2.0.
+/// The incarnations that a membership names. They are stored after it.
 pub(crate) type Incarnations = BTreeMap<MemberId, Incarnation>;
 
 /// Returns the incarnations that `membership` names.
@@ -114,7 +111,7 @@ pub(crate) fn founding_membership(members: &[Member]) -> Result<Membership, Code
         voters: voters.into_iter().map(Vec::from_iter).collect(),
         members: members.iter().map(|member| (member.id, member.clone())).collect(),
     };
-    wire.into_membership(Some(Incarnations::new()))
+    wire.into_membership(&Incarnations::new())
 }
 
 /// The serialized form of a membership configuration, without its [`Incarnations`].
@@ -135,18 +132,10 @@ impl MembershipWire {
         }
     }
 
-    pub(crate) fn into_membership(
-        self,
-        incarnations: Option<Incarnations>,
-    ) -> Result<Membership, CodecError> {
+    pub(crate) fn into_membership(self, incarnations: &Incarnations) -> Result<Membership, CodecError> {
         let mut peers = BTreeMap::new();
         for (id, member) in self.members {
-            let has_started =
-                !member.client_url.is_empty() || self.voters.iter().any(|set| set.contains(&id));
-            let incarnation = match &incarnations {
-                Some(incarnations) => incarnations.get(&id).copied(),
-                None => has_started.then_some(LEGACY_INCARNATION),
-            };
+            let incarnation = incarnations.get(&id).copied();
             peers.insert(id.0, Peer { member, incarnation });
         }
         let voters = self.voters.into_iter().map(|set| set.into_iter().map(|id| id.0).collect()).collect();
@@ -169,10 +158,7 @@ impl StoredMembershipWire {
         }
     }
 
-    pub(crate) fn into_stored(
-        self,
-        incarnations: Option<Incarnations>,
-    ) -> Result<StoredMembership, CodecError> {
+    pub(crate) fn into_stored(self, incarnations: &Incarnations) -> Result<StoredMembership, CodecError> {
         match self.membership {
             None => Ok(StoredMembership::default()),
             Some(wire) => Ok(StoredMembership::new(

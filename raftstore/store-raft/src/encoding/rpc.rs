@@ -15,7 +15,7 @@ use crate::encoding::envelope::{payload_from_bytes, payload_to_bytes};
 use crate::encoding::raft_types::Entry;
 use crate::encoding::raft_values::{PositionWire, VoteWire};
 
-/// The format version of peer messages. Release 0.2.0 used 1 and 2, and cannot be a peer.
+/// The format version of peer messages.
 const PEER_FORMAT: u8 = 3;
 
 /// Encodes a peer message.

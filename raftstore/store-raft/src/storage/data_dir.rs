@@ -24,8 +24,7 @@ use store_env::{Disk, DiskFile, Env, OpenMode};
 use store_log::Log;
 
 use crate::config::ReplicaConfig;
-use crate::encoding::codec::{self, CodecError};
-use crate::encoding::raft_values::LEGACY_INCARNATION;
+use crate::encoding::codec;
 use crate::error::StartError;
 
 /// The WAL directory.
@@ -33,9 +32,6 @@ pub(crate) const LOG_DIR: &str = "log";
 /// The file that records which member owns the directory.
 const IDENTITY: &str = "identity";
 const IDENTITY_FORMAT: u8 = 3;
-/// The formats of release 0.2.0. The second has an election timeout and its version too.
-const LEGACY_FORMAT: u8 = 1;
-const LEGACY_PROFILE_FORMAT: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
@@ -64,16 +60,11 @@ async fn read<D: Disk>(disk: &D) -> Result<Option<Identity>, StartError> {
     if u32::from_le_bytes(*crc) != crc32c::crc32c(body) {
         return Err(damaged());
     }
-    decode(body).map(Some).map_err(|_| damaged())
-}
-
-fn decode(body: &[u8]) -> Result<Identity, CodecError> {
-    let (cluster_id, member) = match body.first() {
-        Some(&LEGACY_FORMAT) => codec::decode(LEGACY_FORMAT, body)?,
-        Some(&LEGACY_PROFILE_FORMAT) => codec::decode::<(_, (u64, u32))>(LEGACY_PROFILE_FORMAT, body)?.0,
-        _ => return codec::decode(IDENTITY_FORMAT, body),
-    };
-    Ok(Identity { cluster_id, member, incarnation: LEGACY_INCARNATION })
+    // An old directory must not count as damaged, because a master would move it aside and rejoin.
+    if body.first().is_some_and(|format| *format < IDENTITY_FORMAT) {
+        return Err(StartError::Obsolete);
+    }
+    codec::decode(IDENTITY_FORMAT, body).map(Some).map_err(|_| damaged())
 }
 
 /// Verifies that the directory belongs to the configured member, or claims it if it is empty, and returns its
@@ -98,8 +89,7 @@ pub(crate) async fn check_identity<E: Env>(
             member: config.member.id,
         });
     }
-    // A directory that release 0.2.0 restored has a snapshot that names its incarnation, and no log yet.
-    if !has_log && identity.incarnation != LEGACY_INCARNATION {
+    if !has_log {
         return reincarnate(env, config).await;
     }
     // The process that claimed the directory may have been killed before it synced the directory entry.
@@ -109,7 +99,7 @@ pub(crate) async fn check_identity<E: Env>(
 }
 
 /// Gives the directory a new incarnation, and returns it.
-pub(crate) async fn reincarnate<E: Env>(env: &E, config: &ReplicaConfig) -> Result<Incarnation, StartError> {
+async fn reincarnate<E: Env>(env: &E, config: &ReplicaConfig) -> Result<Incarnation, StartError> {
     let written = write(env, &config.cluster_id, config.member.id).await;
     written.map_err(|source| StartError::Io { what: "failed to write the identity file", source })
 }
@@ -120,7 +110,7 @@ pub async fn claim<E: Env>(env: &E, cluster_id: &str, member: MemberId) -> io::R
 }
 
 async fn write<E: Env>(env: &E, cluster_id: &str, member: MemberId) -> io::Result<Incarnation> {
-    let incarnation = Incarnation(env.random().max(LEGACY_INCARNATION.0 + 1));
+    let incarnation = Incarnation(env.random());
     let body =
         codec::encode(IDENTITY_FORMAT, &Identity { cluster_id: cluster_id.to_owned(), member, incarnation });
     replace(env, IDENTITY, [&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat()).await?;
@@ -229,18 +219,4 @@ async fn read_marker<E: Env>(env: &E, name: &str) -> Result<Option<String>, Star
     let size = file.size().await.map_err(failed)?;
     let text = file.read_at(0, size as usize).await.map_err(failed)?;
     Ok(Some(String::from_utf8_lossy(&text).into_owned()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn identities_of_release_0_2_0_stay_readable() {
-        let identity =
-            Identity { cluster_id: "c".into(), member: MemberId(7), incarnation: LEGACY_INCARNATION };
-        for written in [&[1, 1, b'c', 7][..], &[2, 1, b'c', 7, 3, 251, 244, 1]] {
-            assert_eq!(decode(written).as_ref(), Ok(&identity));
-        }
-    }
 }

@@ -34,9 +34,6 @@ const IO_BYTES: usize = 1 << 20;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The format of [`ExtraWire`], followed by whether a batched entry was applied and by the incarnations.
 const EXTRA_FORMAT: u8 = 3;
-/// The formats of release 0.2.0, before and after a batched entry was applied.
-const LEGACY_FORMAT: u8 = 1;
-const LEGACY_BATCHED_FORMAT: u8 = 2;
 
 /// The replicated state that is not part of `store-mvcc`.
 #[derive(Clone, Debug, Default)]
@@ -67,16 +64,10 @@ impl ExtraState {
     }
 
     fn from_bytes(bytes: &[u8]) -> io::Result<ExtraState> {
-        let decoded = match bytes.first() {
-            Some(&format @ (LEGACY_FORMAT | LEGACY_BATCHED_FORMAT)) => {
-                codec::decode(format, bytes).map(|wire| (wire, format == LEGACY_BATCHED_FORMAT, None))
-            }
-            _ => codec::decode(EXTRA_FORMAT, bytes)
-                .map(|(wire, batched, named): (_, _, Incarnations)| (wire, batched, Some(named))),
-        };
-        let (wire, batched, incarnations): (ExtraWire, _, _) = decoded.map_err(io::Error::other)?;
+        let (wire, batched, incarnations): (ExtraWire, bool, Incarnations) =
+            codec::decode(EXTRA_FORMAT, bytes).map_err(io::Error::other)?;
         Ok(ExtraState {
-            membership: wire.membership.into_stored(incarnations).map_err(io::Error::other)?,
+            membership: wire.membership.into_stored(&incarnations).map_err(io::Error::other)?,
             window: DedupWindow::from_wire(wire.window, batched),
             term_start: wire.term_start,
         })

@@ -1,6 +1,6 @@
-//! Snapshots: interoperability with etcd, periodic backups, point-in-time restore, the age format, and the files of 0.2.0.
+//! Snapshots: interoperability with etcd, periodic backups, point-in-time restore, the age format, and the disk formats.
 
-mod release_0_2_0;
+mod disk_formats;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "backups::point_in_time_restore", run: point_in_time_restore },
     Scenario { name: "backups::control_plane_restore", run: control_plane_restore },
     Scenario { name: "backups::opened_with_age", run: opened_with_age },
-    Scenario { name: "backups::store_of_release_0_2_0", run: release_0_2_0::store },
-    Scenario { name: "backups::cluster_of_release_0_2_0", run: release_0_2_0::cluster },
+    Scenario { name: "backups::store_of_release_0_3_0", run: disk_formats::store },
+    Scenario { name: "backups::cluster_of_release_0_3_0", run: disk_formats::cluster },
+    Scenario { name: "backups::obsolete_formats", run: disk_formats::obsolete },
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! What release 0.2.0 wrote stays readable; see `testdata/README.md`.
+//! What release 0.3.0 wrote stays readable, and older formats are rejected; see `testdata/README.md`.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::binary::{Output, binary};
+use e2e::binary::{Output, binary, xebec};
 use e2e::eventually;
 use e2e::masters::Masters;
 use e2e::store::StoreCluster;
@@ -17,14 +17,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SECRET: [&str; 5] = ["get", "secret", "kept", "-o", "jsonpath={.data.password}"];
 
 fn unpack(name: &str, dir: &Path) -> Result<()> {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/0.2.0").join(name);
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata").join(name);
     Output::from(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir).output()?).ok().map(drop)
 }
 
 /// Opens and restores a store that never raised its feature level.
 pub(super) fn store() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    unpack("store.tar.gz", dir.path())?;
+    unpack("0.3.0/store.tar.gz", dir.path())?;
     let flags = ["--auto-compaction-retention", "0"];
     let mut stores = StoreCluster::start_plain(&create_dir(dir.path(), "store")?, 1, &flags)?;
     let expect = |stores: &StoreCluster, args: &[&str], expected: &str| -> Result<()> {
@@ -68,7 +68,7 @@ fn start(masters: &mut Masters) -> Result<()> {
 /// Opens a stopped cluster, and restores its old and its new backups with the recovery key that it printed.
 pub(super) fn cluster() -> Result<()> {
     let mut masters = Masters::new(1)?;
-    unpack("cluster.tar.gz", Path::new(&masters.path("")))?;
+    unpack("0.3.0/cluster.tar.gz", Path::new(&masters.path("")))?;
     let [dir, old, new, key] =
         ["a", "backup.xebec", "new.xebec", "recovery-key.txt"].map(|name| masters.path(name));
     start(&mut masters)?;
@@ -83,5 +83,29 @@ pub(super) fn cluster() -> Result<()> {
         masters.run(0, &["snapshot", "restore", backup, "--dir", &dir, "--recovery-key-file", &key])?.ok()?;
         start(&mut masters)?;
     }
+    Ok(())
+}
+
+/// Old files are rejected with the reason. They are neither changed nor reported as corrupt.
+pub(super) fn obsolete() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    unpack("obsolete.tar.gz", dir.path())?;
+    let [data, store_backup, cluster_backup, new] = ["data", "backup.xebec", "cluster.xebec", "new.xebec"]
+        .map(|name| dir.path().join(name).display().to_string());
+    let read_data = || -> Result<_> {
+        Ok([fs::read(format!("{data}/identity"))?, fs::read(format!("{data}/log/0000000000000001.seg"))?])
+    };
+    let before = read_data()?;
+    let commands: [&[&str]; 4] = [
+        &["store", "--name", "m1", "--data-dir", &data],
+        &["snapshot", "save", &new, "--data-dir", &data],
+        &["snapshot", "status", &store_backup],
+        &["snapshot", "status", &cluster_backup],
+    ];
+    for args in commands {
+        let output = xebec(args)?;
+        ensure!(output.code != 0 && output.err.contains("0.2.0 or earlier"), "{args:?}: {output:?}");
+    }
+    ensure!(read_data()? == before, "the rejected directory was changed");
     Ok(())
 }
