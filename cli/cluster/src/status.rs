@@ -1,20 +1,22 @@
-//! Asks all masters for their state at once, for `xebec status`. The JSON form of a [`Report`] is the command's
+//! Asks all masters for their state at once, for `xebec status`. The JSON form of an [`Assessment`] is the command's
 //! machine-readable output.
 
 mod nodes;
 pub mod verdict;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use component_base::env;
 use component_base::health;
-use ctl::masters::agreement::{Progress, STUCK_AFTER, Sample};
 use endpoints::leader::Leader;
 use endpoints::status::Replica;
 use futures::StreamExt;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
+use rest::agreement::{Progress, STUCK_AFTER, Sample};
 use serde::Serialize;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -28,6 +30,7 @@ use crate::clients::certificates;
 use crate::files;
 
 pub use self::nodes::Node;
+pub use self::verdict::Verdict;
 
 /// The time allowed for all queries together. A host that is powered off never responds.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -120,6 +123,36 @@ pub struct Lease {
     pub expires_in_milliseconds: u64,
 }
 
+/// Everything that `xebec status` prints.
+#[derive(Clone, Debug, Serialize)]
+pub struct Assessment {
+    /// What the masters reported.
+    #[serde(flatten)]
+    pub report: Report,
+    /// The health of the cluster.
+    pub verdict: Verdict,
+    /// The problems that keep the cluster from being healthy.
+    pub reasons: Vec<String>,
+    /// Advice that does not change the verdict.
+    pub warnings: Vec<String>,
+}
+
+impl Assessment {
+    /// Judges a report.
+    pub fn of(report: Report) -> Assessment {
+        let (verdict, reasons) = verdict::judge(&report);
+        Assessment { warnings: verdict::warnings(&report), report, verdict, reasons }
+    }
+}
+
+/// Returns what `xebec status --dir` prints for the directory of a master or of `xebec up`.
+pub fn assess_dir(dir: &Path) -> LocalBoxFuture<'_, Result<Assessment>> {
+    Box::pin(async move {
+        let report = collect(Some(&ClusterDir::new(dir)?), &Masters::load(dir)?).await?;
+        Ok(Assessment::of(report))
+    })
+}
+
 /// Queries the masters, and returns within three seconds whether or not they respond. Confirming that a follower is
 /// stuck takes [`STUCK_AFTER`] more. `cluster_dir` is the directory of the cluster on this host, if it has one.
 pub fn collect<'a>(
@@ -128,7 +161,7 @@ pub fn collect<'a>(
 ) -> LocalBoxFuture<'a, Result<Report>> {
     Box::pin(async move {
         let admin = masters.admin()?;
-        let queried_at = Timestamp::now();
+        let queried_at = env::now();
         let deadline = Instant::now() + QUERY_TIMEOUT;
         let nodes = OnceCell::new();
         let history = OnceCell::new();
@@ -243,9 +276,9 @@ async fn query_master(
             backups,
             admin.announcement(url)
         );
-        if let Ok(announcement) = announcement {
-            member.cluster_id = Some(announcement.cluster.id);
-            member.endpoint = announcement.endpoint;
+        if let Ok(response) = announcement {
+            member.cluster_id = Some(response.announcement.cluster.id);
+            member.endpoint = response.endpoint;
         }
         member.version = version.ok();
         member.backups = backups.ok();

@@ -30,7 +30,7 @@ struct Credential {
 }
 
 /// Returns whether a credential with this expiry can still be used.
-pub(crate) fn is_valid(expiry: Option<Timestamp>) -> bool {
+fn is_valid(expiry: Option<Timestamp>) -> bool {
     expiry.is_none_or(|expiry| Timestamp::now() < expiry)
 }
 

@@ -1,10 +1,10 @@
 //! The resource types that a server offers. The upstream counterpart is client-go's `restmapper`.
 
 use anyhow::{Result, bail};
+use apimachinery::json::{items, text};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use rest::Api;
 use serde_json::Value;
-
-use crate::api::{Api, items, text};
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');

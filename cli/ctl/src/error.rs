@@ -1,27 +1,16 @@
 //! Error responses, and the wording in which errors are reported. The upstream counterpart is kubectl's `CheckErr`.
 
 use apimachinery::json::{items, text};
+pub(crate) use rest::status;
+use rest::{ConnectionError, StatusError};
 use serde_json::Value;
 
 use crate::terminal::{self, Color};
-
-/// An error response from the API server.
-#[derive(Debug, thiserror::Error)]
-#[error("{}", .status["message"].as_str().unwrap_or_default())]
-pub(crate) struct StatusError {
-    /// The `Status` object.
-    pub(crate) status: Value,
-}
 
 /// An error that is reported without the prefix `error:`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Verbatim(pub(crate) String);
-
-/// Returns the `Status` behind an error, or `null` if the server did not respond.
-pub(crate) fn status(error: &anyhow::Error) -> &Value {
-    error.downcast_ref::<StatusError>().map_or(&Value::Null, |error| &error.status)
-}
 
 /// Turns a 404 response into `None`.
 pub(crate) fn found<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
@@ -34,7 +23,7 @@ pub(crate) fn found<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
 /// Formats an error as kubectl does.
 pub(crate) fn message(error: &anyhow::Error) -> String {
     match status(error)["reason"].as_str() {
-        _ if error.is::<Verbatim>() => format!("{error:#}"),
+        _ if error.is::<Verbatim>() || error.is::<ConnectionError>() => format!("{error:#}"),
         Some("Unauthorized") => format!("error: You must be logged in to the server ({error:#})"),
         Some("Invalid") if status(error)["details"]["causes"].is_array() => {
             invalid(&status(error)["details"])

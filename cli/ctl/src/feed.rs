@@ -1,9 +1,10 @@
 //! Reading the change feed and the history of an object (ADR 3).
 
 use anyhow::{Context, Result, bail};
+use apimachinery::json::{items, text};
+use rest::{Api, with_query};
 use serde_json::Value;
 
-use crate::api::{Api, items, text, with_query};
 use crate::error::found;
 use crate::point_in_time::PointInTime;
 

@@ -7,21 +7,21 @@
 pub(crate) mod overrides;
 
 use std::path::{Path, PathBuf};
-use std::sync::Once;
-use std::time::Duration;
+use std::sync::{Arc, Once};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use client::kube::Config;
 use client::kube::config::Kubeconfig;
+use rest::Api;
+use transport::Route;
 
 use self::overrides::Overrides;
-use crate::api::Api;
 use crate::error::Verbatim;
+use crate::frontend::TerminalFrontend;
 use crate::{cluster_dirs, terminal};
 
 const ADMIN_KUBECONFIG: &str = "admin.kubeconfig";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flags that select the API server and the credentials.
 #[derive(Args, Clone, Debug, Default)]
@@ -84,9 +84,9 @@ impl KubeconfigArgs {
             }
             file => file?,
         };
-        let timeout = self.overrides.request_timeout.filter(|timeout| !timeout.is_zero());
-        let mut api = Api::new(self.config(file)?, timeout);
-        api.verbosity = self.overrides.verbosity.unwrap_or(0);
+        let mut api = Api::new(self.config(file)?, Route::external());
+        api.timeout = self.overrides.request_timeout.filter(|timeout| !timeout.is_zero());
+        api.frontend = Some(Arc::new(TerminalFrontend::new(self.overrides.verbosity.unwrap_or(0))));
         Ok(api)
     }
 
@@ -203,9 +203,7 @@ impl KubeconfigArgs {
             None => bail!("current-context is not set; select one with `xebec config use-context`"),
         };
         let file = self.overrides.apply(file, context.unwrap_or_default())?;
-        let mut config = kubeconfig::current_context(file).map_err(|error| anyhow::anyhow!("{error}"))?;
-        config.connect_timeout = Some(CONNECT_TIMEOUT);
-        Ok(config)
+        kubeconfig::current_context(file).map_err(|error| anyhow::anyhow!("{error}"))
     }
 }
 

@@ -4,17 +4,16 @@
 mod download;
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use apimachinery::json::text;
 use apimachinery::selector::LabelSelector;
 use clap::Args;
 use granit_parser::{Event, Parser};
 use serde_json::Value;
 
-use crate::api::text;
 use crate::discovery::{Discovery, Resource};
 use crate::session::Session;
 
@@ -54,8 +53,7 @@ impl FileArgs {
         let mut manifests = Vec::new();
         for path in &self.filename {
             if path == Path::new("-") {
-                let mut input = String::new();
-                std::io::stdin().read_to_string(&mut input).context("failed to read standard input")?;
+                let input = crate::terminal::read_input().context("failed to read standard input")?;
                 manifests.extend(parse("STDIN", &input)?);
                 continue;
             }
@@ -251,7 +249,7 @@ impl Manifest {
             );
         };
         if !resource.namespaced {
-            crate::api::remove(&mut self.object, "/metadata/namespace");
+            crate::json_pointer::remove(&mut self.object, "/metadata/namespace");
         } else if namespace.is_empty() {
             self.object["metadata"]["namespace"] = session.namespace.as_str().into();
         } else if session.is_namespace_explicit && namespace != session.namespace {

@@ -1,21 +1,16 @@
 //! Finding all masters of a cluster from a kubeconfig, which names only some of them.
 
-pub mod agreement;
-
 use std::time::Duration;
 
 use anyhow::Result;
 use endpoints::status::{STATUS_PATH, Status};
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
+use rest::Api;
 
-use crate::api::Api;
 use crate::error::status;
 use crate::kubeconfig::KubeconfigArgs;
 
-/// The path at which a master says which cluster it belongs to, in `cluster.id`, and hears of a restore. Only masters
-/// need the rest of the message, which `cluster::succession` defines.
-pub const SUCCESSION_PATH: &str = "/xebec/v1/succession";
 /// A host that is powered off never responds.
 const TIMEOUT: Duration = Duration::from_secs(3);
 

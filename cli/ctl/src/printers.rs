@@ -8,13 +8,14 @@ pub(crate) mod template;
 pub(crate) mod yaml;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use self::table::TableWriter;
 use self::template::Template;
-use crate::api::{items, remove, text};
+use crate::json_pointer::remove;
 use crate::terminal;
 
 /// The output of a command that reports something other than API objects.

@@ -5,6 +5,7 @@ use std::io::{IsTerminal, Write, stdin};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use bytes::Bytes;
 use clap::Args;
 use futures::{Sink, SinkExt, Stream, StreamExt};
@@ -12,6 +13,7 @@ use http::{Request, StatusCode, header};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use nix::sys::termios::{self, SetArg, Termios};
+use rest::{Api, rejection, with_query};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::signal::unix::{SignalKind, signal};
@@ -20,7 +22,6 @@ use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::api::{Api, items, rejection, text, with_query};
 use crate::session::Session;
 use crate::terminal;
 

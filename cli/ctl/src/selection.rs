@@ -4,12 +4,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use apimachinery::selector::LabelSelector;
 use clap::Args;
 use component_base::Backoff;
+use rest::{JSON, with_query};
 use serde_json::Value;
 
-use crate::api::{JSON, items, text, with_query};
 use crate::discovery::Resource;
 use crate::manifest::FileArgs;
 use crate::session::Session;

@@ -4,10 +4,11 @@ use std::cell::Cell;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use apimachinery::json::text;
 use resources::version::KUBERNETES_MINOR;
+use rest::{Api, JSON, with_query};
 use serde_json::Value;
 
-use crate::api::{Api, JSON, text, with_query};
 use crate::discovery::Discovery;
 use crate::kubeconfig::ConnectionArgs;
 use crate::{error, terminal};
@@ -36,7 +37,7 @@ impl Session {
             terminal::warn(&warning);
         }
         let explicit = flags.namespace.clone().filter(|namespace| !namespace.is_empty());
-        let default = Some(api.config.default_namespace.clone()).filter(|namespace| !namespace.is_empty());
+        let default = Some(api.config().default_namespace.clone()).filter(|namespace| !namespace.is_empty());
         Ok(Session {
             is_namespace_explicit: explicit.is_some(),
             namespace: explicit.or(default).unwrap_or_else(|| "default".to_owned()),

@@ -1,11 +1,10 @@
 //! The merge of client-side apply. kubectl sends a three-way strategic merge patch; this module computes the
 //! same result locally and expresses it as a JSON merge patch, which every kind accepts.
 
+use apimachinery::json::{fields, items};
 use apimachinery::schema::PatchStrategy;
 use apimachinery::{Schema, SchemaNode};
 use serde_json::{Map, Value};
-
-use crate::api::{fields, items};
 
 /// The built-in fields with the patch strategy `retainKeys`: unions, which lose the members that a changed
 /// manifest does not name.

@@ -1,11 +1,11 @@
 //! Checks manifests against the built-in schemas, and finds the lines of the fields that a server has rejected.
 
+use apimachinery::json::{items, text};
 use apimachinery::schema::IssueKind;
 use apimachinery::{GroupVersionKind, Schema, SchemaNode};
 use kinds::Catalog;
 use serde_json::Value;
 
-use crate::api::{items, text};
 use crate::manifest::Manifest;
 
 /// Returns the schema of an object of a built-in kind.

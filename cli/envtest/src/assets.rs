@@ -12,16 +12,14 @@ use crate::agents::AgentArgs;
 
 const HEADER: &str = "#!/bin/sh\n# Written by `xebec envtest assets`.\n";
 
-/// Writes scripts that run this binary in place of envtest's three programs. Returns the absolute path of `dir`, because
-/// `go test` runs in each package's directory.
-pub fn write(dir: &Path, agents: AgentArgs) -> Result<PathBuf> {
+/// Writes scripts that run `binary`, a path that is quoted for the shell, in place of envtest's three programs. Returns
+/// the absolute path of `dir`, because `go test` runs in each package's directory.
+pub fn write(dir: &Path, binary: &str, agents: AgentArgs) -> Result<PathBuf> {
     let dir = std::path::absolute(dir)?;
-    let binary = std::env::current_exe()?;
-    let binary = ctl::shell::quote(binary.to_str().context("the path of this binary is not UTF-8")?);
     let scripts = [
         (dir.join("kube-apiserver"), format!("{binary} envtest kube-apiserver {}", agents.to_flags())),
         (dir.join("etcd"), format!("{binary} envtest etcd")),
-        (dir.join("kubectl"), binary),
+        (dir.join("kubectl"), binary.to_owned()),
     ];
     for (path, _) in &scripts {
         ensure!(

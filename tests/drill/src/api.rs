@@ -1,19 +1,24 @@
-//! An API client pinned to one master over a persistent connection.
+//! What drills ask of a master: recorded requests, which are sent once, and set-up, which is retried. [`rest`] sends both.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use client::kube::client::Body;
-use client::kube::{Client, Config};
+use bytes::Bytes;
+use client::ClientTls;
+use client::kube::Config;
 use client::leader_election::{LEADER_PATH, Leader};
-use client::{ClientTls, ConnectConfig, Connection};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use http::{Method, Request, Uri};
-use http_body_util::BodyExt;
+use rest::{Direct, Lines};
 use serde_json::{Value, json};
 
 const CONNECT_WAIT: Duration = Duration::from_secs(10);
+const CONNECT_PAUSE: Duration = Duration::from_millis(200);
+const HANDSHAKE_WAIT: Duration = Duration::from_secs(3);
+const RESPONSE_WAIT: Duration = Duration::from_secs(10);
+/// Pings replace a connection that a fault has silenced. Otherwise TCP's backoff would make the fault look longer.
+const PING: Duration = Duration::from_millis(500);
 const LEADER_WAIT: Duration = Duration::from_millis(300);
 /// For decisions that must not mistake a slow host for a master without a leader.
 const PATIENT_LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -28,34 +33,33 @@ pub(crate) const LABEL: &str = "xebec.io/drill";
 
 /// A client for one master.
 pub struct Api {
-    client: Client,
-    /// Keeps `client` connected.
-    _connection: Option<Connection>,
+    client: rest::Api,
 }
 
 impl Api {
-    /// Connects to the master at `url`, without failover.
+    /// Connects to the master at `url`, without failover, and waits until it responds.
     pub async fn connect(url: &Uri, tls: &ClientTls) -> Result<Api> {
-        let config = ConnectConfig {
-            servers: vec![url.clone()],
-            tls: tls.clone(),
-            bearer_token: None,
-            follow_leader: false,
-            leader_floor: 0,
-            user_agent: "xebec-drill".to_owned(),
-            request_timeout: Duration::from_secs(10),
-        };
-        let connection = client::transport::connect(config, CONNECT_WAIT).await?;
-        Ok(Api { client: connection.client(), _connection: Some(connection) })
+        let direct = Direct { connect_timeout: Some(HANDSHAKE_WAIT), ping: Some(PING), token: None };
+        let mut client = rest::Api::direct(&url.to_string(), tls, direct)?;
+        client.user_agent = "xebec-drill";
+        client.timeout = Some(RESPONSE_WAIT);
+        let started = std::time::Instant::now();
+        while let Err(error) = client.request(Method::GET, LEADER_PATH, None, HANDSHAKE_WAIT).await {
+            if started.elapsed() >= CONNECT_WAIT {
+                return Err(error.context(format!("{url} is unreachable after {CONNECT_WAIT:?}")));
+            }
+            tokio::time::sleep(CONNECT_PAUSE).await;
+        }
+        Ok(Api { client })
     }
 
     /// Creates a client from a kubeconfig. It does not retry, because each attempt must be in the history.
     pub(crate) fn with_config(config: Config) -> Result<Api> {
-        Ok(Api { client: kubeconfig::client(&config, transport::Route::Cluster)?, _connection: None })
+        Ok(Api { client: rest::Api::load(config, transport::Route::Cluster)? })
     }
 
     /// Sends a request and returns the status and body, or `None` if no complete response arrives within
-    /// `wait`.
+    /// `wait`. The request is sent once, and after `None` it may or may not have taken effect.
     pub async fn request(
         &self,
         method: Method,
@@ -63,21 +67,8 @@ impl Api {
         body: Option<&Value>,
         wait: Duration,
     ) -> Option<(u16, String)> {
-        let bytes = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
-        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("content-type", kind)
-            .body(Body::from(bytes))
-            .ok()?;
-        let response = async {
-            let response = self.client.send(request).await.ok()?;
-            let status = response.status().as_u16();
-            let body = response.into_body().collect().await.ok()?.to_bytes();
-            Some((status, String::from_utf8_lossy(&body).into_owned()))
-        };
-        tokio::time::timeout(wait, response).await.ok()?
+        let reply = self.client.request(method, path, body, wait).await.ok()?;
+        Some((reply.status.as_u16(), reply.text()))
     }
 
     /// Repeats an idempotent write until it has taken effect. Like [`Api::get_text`], it is for set-up only.
@@ -94,15 +85,12 @@ impl Api {
 
     /// Passes each event of a watch to `each` until the stream ends or fails.
     pub(crate) async fn stream(&self, path: &str, mut each: impl FnMut(Value)) -> Option<()> {
-        let request = Request::get(path).body(Body::empty()).ok()?;
-        let mut body = self.client.send(request).await.ok()?.into_body();
-        let mut pending = Vec::new();
+        let request = Request::get(path).body(Bytes::new()).ok()?;
+        let mut lines = Lines::new(self.client.send(request).await.ok()?);
         loop {
-            pending.extend_from_slice(&body.frame().await?.ok()?.into_data().ok()?);
-            while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
-                each(serde_json::from_slice(&pending[..end]).ok()?);
-                pending.drain(..=end);
-            }
+            // A line without a line feed was cut off, or is not an event.
+            let line = lines.next().await.ok()??.strip_suffix(b"\n")?;
+            each(serde_json::from_slice(line).ok()?);
         }
     }
 

@@ -8,12 +8,11 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use apimachinery::GroupResource;
-use ctl::cluster_dirs;
+use component_base::env;
 use futures::future::LocalBoxFuture;
 use registry::keys;
 use store::Revision;
 use store::backup::{Backup, REVISION_BUMP, State};
-use time::OffsetDateTime;
 
 use crate::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
 use crate::backup::source::data_dirs;
@@ -74,7 +73,7 @@ pub(crate) async fn install(
         "--lost does not apply to `xebec up`, whose masters are all restored"
     );
     if !is_local {
-        backup.advance_to(record::latest_start(dir)?);
+        backup.advance_to(Revision(record::read(dir)?.latest_start()));
     }
     let existing = data_dirs(dir)?;
     for (_, data_dir) in &existing {
@@ -83,8 +82,8 @@ pub(crate) async fn install(
             backup.advance_to(state.revision());
         }
     }
-    let state =
-        backup.restore(bump.unwrap_or_else(|| revision_bump(backup.revision(), SystemTime::now())))?;
+    let state = backup
+        .restore(bump.unwrap_or_else(|| revision_bump(backup.revision(), SystemTime::from(env::now()))))?;
     if is_local {
         restore_local_cluster(&state, dir).await?;
         return Ok((state.revision(), String::new()));
@@ -195,9 +194,6 @@ pub fn restore_cluster<'a>(
         missing.into_iter().try_for_each(|root| encryption_keys::add(&pki, root))?;
         let installed = install(backup, dir, options).await?;
         created.into_iter().for_each(NewClusterDir::keep);
-        if ClusterDir::new(dir)?.cluster().exists() {
-            cluster_dirs::record(dir);
-        }
         Ok(installed)
     })
 }
@@ -206,7 +202,7 @@ pub fn restore_cluster<'a>(
 /// can join again only once their Nodes are gone.
 fn provision_local_cluster(cluster_dir: &ClusterDir, backup: &mut Backup) -> Result<()> {
     let cluster = Cluster::read(cluster_dir)?;
-    local_provisioning::prepare(cluster_dir, &cluster, OffsetDateTime::now_utc())?;
+    local_provisioning::prepare(cluster_dir, &cluster, crate::pki::now())?;
     let nodes = GroupResource::new("", "nodes");
     backup.retain(|kv| {
         cluster.workers.iter().all(|worker| kv.key != keys::object_key(&nodes, "", &worker.name))

@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use ctl::{Api, KubeconfigArgs};
 use futures::TryStreamExt;
 use futures::future::LocalBoxFuture;
+use rest::Api;
 use store::backup::{Format, State};
+use transport::Route;
 
 use crate::backup::backup_file::{BackupFile, ReadOptions};
 use crate::backup::cluster_keys::pki_of;
@@ -23,9 +24,9 @@ use crate::files;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Returns an administrator's client for the cluster in `dir`, or for one of its masters.
-fn api_of(dir: &Path, master: Option<&str>) -> Result<Api> {
-    KubeconfigArgs::new(Some(ClusterDir::new(dir)?.admin_kubeconfig()), master.map(str::to_owned)).client()
+/// Returns an administrator's client for a master of the cluster in `dir`. It runs on this host, so no proxy applies.
+fn api_of(dir: &Path, master: &str) -> Result<Api> {
+    Api::from_file(&ClusterDir::new(dir)?.admin_kubeconfig(), Some(master), Route::Cluster)
 }
 
 /// Returns the name and data directory of each master that has its data in `dir`.
@@ -56,7 +57,7 @@ pub fn from_cluster_dir(dir: &Path) -> LocalBoxFuture<'_, Result<BackupFile>> {
                     }
                 }
                 Err(store::Error::DataDirInUse(_)) => {
-                    let api = api_of(dir, Some(&name))?;
+                    let api = api_of(dir, &name)?;
                     match backups::download(&api).await {
                         Ok(bytes) => return verify(bytes, Some(pki)),
                         Err(error) => tracing::warn!(

@@ -2,20 +2,18 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use ctl::Api;
 use futures::future::LocalBoxFuture;
 use http::Request;
 use http::header::ACCEPT;
+use rest::{Api, JSON};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use store::LogIndex;
 
 use crate::backup::recovery_key::Recipient;
 use crate::backup::uncollected_key::UncollectedKey;
 
-const JSON: &str = "application/json";
 /// Long enough for the largest store over a slow link.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
@@ -50,12 +48,9 @@ pub struct BackupStatus {
 fn post<'a>(api: &'a Api, path: &'a str, accept: &'a str, body: String) -> LocalBoxFuture<'a, Result<Bytes>> {
     Box::pin(async move {
         let response = api.exchange(Request::post(path).header(ACCEPT, accept).body(body.into())?);
-        let (status, body) = tokio::time::timeout(TIMEOUT, response).await.context("request timed out")??;
-        if !status.is_success() {
-            let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-            bail!("POST {path} failed with {status}: {}", error["message"].as_str().unwrap_or_default());
-        }
-        Ok(body)
+        let reply = tokio::time::timeout(TIMEOUT, response).await.context("request timed out")??;
+        ensure!(reply.status.is_success(), "POST {path} failed with {}: {}", reply.status, reply.message());
+        Ok(reply.body)
     })
 }
 

@@ -7,7 +7,6 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::LocalBoxFuture;
 use http::Method;
 use serde_json::Value;
-use time::OffsetDateTime;
 
 use crate::clients::admin::{Admin, Masters};
 use crate::clients::certificates::{PROBES_MAX, Report, Request, call, on_all};
@@ -41,7 +40,7 @@ pub fn start(masters: &Masters, own: Option<CertKeyPair>) -> LocalBoxFuture<'_, 
                 id
             }
             None => {
-                let cas = ca_rotation::generate(own, OffsetDateTime::now_utc())?;
+                let cas = ca_rotation::generate(own, crate::pki::now())?;
                 let id = x509::fingerprint(&cas[0].cert).context("invalid --cert")?;
                 tracing::info!("adding the new CAs to every master");
                 on_all(&admin, masters, &Request::Prepare { cas }).await?;
@@ -61,7 +60,7 @@ pub fn finish(masters: &Masters, force: bool) -> LocalBoxFuture<'_, Result<Strin
         let reports = on_all(&admin, masters, &Request::Status).await?;
         let id = switched(&reports)
             .context("no CA rotation is in progress; start one with `xebec certs rotate --ca`")?;
-        let own = masters.remote.as_ref().and_then(ctl::Api::client_certificate);
+        let own = masters.remote.as_ref().and_then(rest::Api::client_certificate);
         for ((name, _), report) in masters.urls.iter().zip(&reports) {
             ensure!(
                 report.is_current && x509::fingerprint(&report.ca)? == id,

@@ -24,7 +24,7 @@ pub fn render(ca: &str, user: &str, pair: &CertKeyPair, masters: &[(String, Stri
         .collect();
     let users = json!([{
         "name": user,
-        "user": {"client-certificate-data": encode(&pair.cert), "client-key-data": ctl::client_key_data(&pair.key)?},
+        "user": {"client-certificate-data": encode(&pair.cert), "client-key-data": rest::client_key_data(&pair.key)?},
     }]);
     let config = json!({
         "apiVersion": "v1",

@@ -1,6 +1,8 @@
 //! Judges the health of a cluster from its [`Report`].
 
+use cluster_probes::Mutant;
 use component_base::Impact;
+use serde::{Serialize, Serializer};
 
 use crate::backup::recovery_key::SERVICE_FILE;
 use crate::status::{MasterReport, Node, Report, STANDBY, UNREACHABLE};
@@ -30,14 +32,24 @@ impl Verdict {
     }
 }
 
+impl Serialize for Verdict {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
 /// Returns the verdict and the reasons for it.
 pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
-    let mut reasons = report.disagreements.clone();
+    let mut reasons =
+        if Mutant::StatusMissesSecondCluster.is_active() { Vec::new() } else { report.disagreements.clone() };
     reasons.extend(report.members.iter().filter_map(master_problem));
     reasons.extend(report.members.iter().filter_map(leader_problem));
-    reasons.extend(task_problems(&report.members, &[Impact::Degraded, Impact::Unready]));
+    if !Mutant::StatusIgnoresTasks.is_active() {
+        reasons.extend(task_problems(&report.members, &[Impact::Degraded, Impact::Unready]));
+    }
     if !report.quorum && report.members.iter().any(|member| member.role == STANDBY) {
-        // Such a master has given its own remedy, and a recovery would supersede the restored cluster.
+        // A standby master has already reported what to do. Do not suggest `xebec recover`, because that would
+        // supersede the restored cluster.
         return (Verdict::NoQuorum, reasons);
     }
     if !report.quorum {

@@ -5,10 +5,10 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::Result;
+use apimachinery::json::{items, text};
 use clap::{Arg, Args, Command, FromArgMatches};
 
 use super::words::{commands_first, flags_named, names, takes_next};
-use crate::api::{items, text};
 use crate::kubeconfig::ConnectionArgs;
 use crate::selection::{containers, one_pod};
 use crate::session::Session;

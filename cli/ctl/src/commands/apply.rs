@@ -5,14 +5,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use apimachinery::json::text;
 use clap::Args;
 use http::Method;
 use kinds::Catalog;
+use rest::{JSON, MERGE_PATCH, with_query};
 use serde_json::{Value, json};
 
 use super::dry_run::{DryRun, Validation, WriteArgs};
 use super::mutation::{CONFLICTS_MAX, map_at};
-use crate::api::{JSON, MERGE_PATCH, text, with_query};
 use crate::discovery::{Discovery, Resource};
 use crate::error::{found, status};
 use crate::kubeconfig::ConnectionArgs;

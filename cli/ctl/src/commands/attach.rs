@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use apimachinery::json::items;
 use clap::Args;
 
-use crate::api::items;
 use crate::kubeconfig::ConnectionArgs;
 use crate::remote_command::{Process, StreamArgs};
 use crate::selection::{container, one_pod};

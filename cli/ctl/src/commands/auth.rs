@@ -3,11 +3,12 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
+use apimachinery::json::{fields, items, text};
 use clap::{Args, Subcommand};
 use http::Method;
+use rest::JSON;
 use serde_json::{Value, json};
 
-use crate::api::{JSON, fields, items, text};
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::table::TableWriter;
 use crate::printers::{Printer, go_text, rules};

@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 
 use anyhow::Result;
+use apimachinery::json::items;
 use clap::Args;
 use http::Method;
+use rest::JSON;
 use serde_json::json;
 
 use super::mutation::{map_at, set_list};
-use crate::api::{JSON, items};
 use crate::kubeconfig::ConnectionArgs;
 use crate::selection::Target;
 use crate::session::Session;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use apimachinery::json::{items, text};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::api::{items, text};
 use crate::feed::{self, Feed};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::{self, PointInTime};

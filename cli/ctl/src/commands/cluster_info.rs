@@ -1,9 +1,9 @@
 //! `xebec cluster-info`: prints the addresses of the control plane and of the cluster's own Services.
 
 use anyhow::Result;
+use apimachinery::json::text;
 use clap::Args;
 
-use crate::api::text;
 use crate::kubeconfig::ConnectionArgs;
 use crate::session::Session;
 use crate::terminal;

@@ -7,10 +7,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use apimachinery::json::{items, text};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::api::{items, text};
 use crate::kubeconfig::{ConnectionArgs, NoKubeconfig};
 use crate::printers::table::TableWriter;
 use crate::printers::{Printer, pretty_json, yaml};

@@ -10,12 +10,13 @@ mod workloads;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use apimachinery::json::text;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::apply::Definitions;
 use super::creation::Creation;
-use crate::api::{remove, text};
+use crate::json_pointer::remove;
 use crate::manifest::FileArgs;
 use crate::session::Session;
 

@@ -1,15 +1,16 @@
 //! Sending new objects, for `create`, `run`, `expose` and `autoscale`.
 
 use anyhow::{Context, Result, anyhow};
+use apimachinery::json::text;
 use clap::Args;
 use http::Method;
 use resources::zero_values::GoType;
+use rest::JSON;
 use serde_json::{Map, Value};
 
 use super::apply::annotated;
 use super::dry_run::{DryRun, WriteArgs};
 use super::patch::PatchType;
-use crate::api::{JSON, text};
 use crate::discovery::Resource;
 use crate::kubeconfig::ConnectionArgs;
 use crate::session::Session;

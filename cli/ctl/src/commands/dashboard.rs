@@ -24,6 +24,7 @@ use clap::Args;
 use futures::StreamExt;
 use futures::channel::{mpsc, oneshot};
 use http::{Method, Request, Response, StatusCode, header};
+use rest::JSON;
 use serde_json::json;
 use tokio::net::TcpListener;
 use transport::Body;
@@ -32,7 +33,6 @@ use transport::server::{HttpServer, Incoming};
 
 use self::documents::Documents;
 use self::query::Query;
-use crate::api::JSON;
 use crate::kubeconfig::KubeconfigArgs;
 use crate::terminal;
 

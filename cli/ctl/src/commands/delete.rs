@@ -4,12 +4,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::{items, text};
 use clap::{ArgAction, Args, ValueEnum};
 use http::Method;
+use rest::JSON;
 use serde_json::{Value, json};
 
 use super::dry_run::DryRun;
-use crate::api::{JSON, items, text};
 use crate::error::{found, status};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::{parse_duration, time_limit};

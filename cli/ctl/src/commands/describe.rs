@@ -13,12 +13,14 @@ mod workloads;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use apimachinery::json::{items, text};
 use clap::Args;
+use rest::{JSON, with_query};
 use serde_json::{Value, json};
 
 use self::page::Page;
-use crate::api::{JSON, items, remove, text, with_query};
 use crate::error::status;
+use crate::json_pointer::remove;
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::Report;
 use crate::selection::{Selection, Target};

@@ -11,8 +11,8 @@ use clap::Args;
 use serde_json::json;
 
 use self::manifests::Manifests;
-use crate::api::remove;
 use crate::error::found;
+use crate::json_pointer::remove;
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::{self, PointInTime};
 use crate::printers::{Report, diff};

@@ -5,16 +5,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::{items, text};
 use clap::Args;
 use futures::future::join_all;
 use http::{Method, Request, header};
 use jiff::Timestamp;
+use rest::{JSON, rejection};
 use serde_json::{Value, json};
 
 use super::delete::wait_until_gone;
 use super::dry_run::{DryRun, WriteArgs};
 use super::mutation::{map_at, update};
-use crate::api::{JSON, items, rejection, text};
 use crate::error::{found, status};
 use crate::kubeconfig::ConnectionArgs;
 use crate::manifest::FileArgs;

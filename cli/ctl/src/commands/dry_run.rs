@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
+use rest::with_query;
 use serde_json::Value;
 
-use crate::api::with_query;
 use crate::printers::{Printer, title};
 use crate::terminal;
 

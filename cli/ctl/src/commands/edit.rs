@@ -4,13 +4,14 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::fields;
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::creation::Creation;
 use super::dry_run::WriteArgs;
 use super::mutation::update;
-use crate::api::{fields, remove};
+use crate::json_pointer::remove;
 use crate::printers::{pretty_json, title, yaml};
 use crate::selection::{Selection, Target};
 use crate::session::Session;

@@ -1,11 +1,12 @@
 //! `xebec events`: lists and follows Events, the oldest first.
 
 use anyhow::Result;
+use apimachinery::json::text;
 use clap::Args;
 use jiff::Timestamp;
+use rest::{JSON, with_query};
 use serde_json::{Value, json};
 
-use crate::api::{JSON, text, with_query};
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::Printer;
 use crate::printers::event::{interval, last_seen};

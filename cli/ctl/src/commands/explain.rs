@@ -1,10 +1,10 @@
 //! `xebec explain`: documents the fields of a kind, from the server's OpenAPI v3 schemas.
 
 use anyhow::{Context, Result};
+use apimachinery::json::{fields, items, strings, text};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::api::{fields, items, strings, text};
 use crate::discovery::{Discovery, Resource};
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::go_text;

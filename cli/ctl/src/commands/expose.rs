@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
+use apimachinery::json::{items, text};
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::creation::{Creation, OverrideArgs, int_or_string, parse_pair, to_map};
-use crate::api::{items, text};
 use crate::manifest::FileArgs;
 use crate::selection::Selection;
 use crate::session::Session;

@@ -4,11 +4,12 @@ use std::cmp::Ordering;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
+use apimachinery::json::{items, text};
 use apimachinery::quantity::Quantity;
 use clap::Args;
+use rest::{JSON, with_query};
 use serde_json::{Value, json};
 
-use crate::api::{JSON, items, text, with_query};
 use crate::error::found;
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::{self, PointInTime};

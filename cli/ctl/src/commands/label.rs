@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
+use apimachinery::json::{fields, text};
 use clap::Args;
 use serde_json::Value;
 
 use super::mutation::{Mutation, map_at};
 use super::rollout::CHANGE_CAUSE;
-use crate::api::{fields, text};
 use crate::terminal;
 
 /// Set labels with KEY=VALUE, or remove them with KEY-.

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use apimachinery::json::text;
 use clap::Args;
 use futures::future::try_join_all;
 use jiff::Timestamp;
+use rest::with_query;
 
-use crate::api::{text, with_query};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
 use crate::selection::{container, containers, pods, pods_of};

@@ -4,12 +4,13 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::fields;
 use clap::Args;
 use http::Method;
+use rest::MERGE_PATCH;
 use serde_json::{Map, Value};
 
 use super::dry_run::{DryRun, WriteArgs};
-use crate::api::{MERGE_PATCH, fields};
 use crate::error::status;
 use crate::kubeconfig::ConnectionArgs;
 use crate::selection::{Selection, Target};

@@ -4,15 +4,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use apimachinery::json::text;
 use apimachinery::patch::{json_patch, merge_patch, strategic};
 use clap::{Args, ValueEnum};
 use http::Method;
 use kinds::Catalog;
+use rest::MERGE_PATCH;
 use serde_json::Value;
 
 use super::dry_run::DryRun;
 use super::mutation::Mutation;
-use crate::api::{MERGE_PATCH, text};
 use crate::error::status;
 use crate::selection::Target;
 use crate::session::Session;

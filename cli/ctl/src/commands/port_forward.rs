@@ -6,17 +6,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use clap::Args;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use futures::{SinkExt, StreamExt};
+use rest::Api;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::creation::int_or_string;
-use crate::api::{Api, items, text};
 use crate::error::{self, status};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;

@@ -4,15 +4,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::text;
 use clap::Args;
 use http::Method;
+use rest::JSON;
 use serde_json::Value;
 
 use super::apply::annotated;
 use super::creation::Creation;
 use super::delete::{announcement, delete_and_wait};
 use super::dry_run::DryRun;
-use crate::api::{JSON, remove, text};
+use crate::json_pointer::remove;
 use crate::manifest::FileArgs;
 use crate::point_in_time::{parse_duration, time_limit};
 use crate::printers::diff::LAST_APPLIED;

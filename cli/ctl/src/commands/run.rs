@@ -4,14 +4,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use clap::Args;
+use rest::with_query;
 use serde_json::{Value, json};
 
 use super::attach::greet;
 use super::creation::{Creation, OverrideArgs, parse_pair, to_map};
 use super::delete::{announcement, delete_and_wait};
 use super::dry_run::DryRun;
-use crate::api::{items, text, with_query};
 use crate::point_in_time::parse_duration;
 use crate::remote_command::{Input, Process, StreamArgs, is_finished};
 use crate::selection::{Target, container};
@@ -79,8 +80,12 @@ pub struct Run {
 }
 
 impl Run {
+    pub(super) fn attaches(&self) -> bool {
+        self.attach.unwrap_or(self.streams.stdin)
+    }
+
     pub(super) async fn run(&self) -> Result<ExitCode> {
-        let attaches = self.attach.unwrap_or(self.streams.stdin);
+        let attaches = self.attaches();
         ensure!(
             self.streams.stdin || !self.streams.tty,
             "-i/--stdin is required for containers with -t/--tty=true"

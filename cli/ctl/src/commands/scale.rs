@@ -4,12 +4,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::text;
 use clap::Args;
 use http::Method;
+use rest::MERGE_PATCH;
 use serde_json::{Value, json};
 
 use super::dry_run::{DryRun, WriteArgs};
-use crate::api::{MERGE_PATCH, text};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
 use crate::selection::{POLL, Selection, Target};

@@ -5,12 +5,12 @@ mod env;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::text;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::creation::parse_pair;
 use super::mutation::{Mutation, map_at};
-use crate::api::text;
 use crate::printers::title;
 
 /// Set the images, environment, resources or service account of workloads.

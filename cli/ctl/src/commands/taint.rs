@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
+use apimachinery::json::{items, text};
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::mutation::{Mutation, map_at, set_list};
-use crate::api::{items, text};
 
 /// Add taints to nodes with KEY[=VALUE]:EFFECT, or remove them with KEY[:EFFECT]-.
 #[derive(Args, Clone, Debug)]

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::{items, text};
 use apimachinery::quantity::Quantity;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::Value;
 
-use crate::api::{items, text};
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::table::TableWriter;
 use crate::session::Session;

@@ -7,11 +7,11 @@
 use std::collections::HashSet;
 
 use anyhow::{Context, Result};
+use apimachinery::json::{items, text};
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::api::{items, text};
 use crate::feed::{self, Feed};
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::table::TableWriter;
@@ -92,7 +92,7 @@ impl Trace {
             step["elapsedMilliseconds"] =
                 json!(time(step).zip(started).map(|(time, started)| time - started));
             step["actor"] = actor(step).into();
-            crate::api::remove(step, "/references");
+            crate::json_pointer::remove(step, "/references");
         }
         if self.output.print(&json!({"apiVersion": "xebec.io/v1", "kind": "Trace", "steps": steps}))? {
             return Ok(());

@@ -7,14 +7,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use http::Method;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+use rest::{Api, JSON};
 use serde_json::{Value, json};
 
-use crate::api::{Api, JSON, items, text};
 use crate::error::{found, status};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
@@ -95,8 +96,8 @@ impl User {
         let certificate = create.sign(&api, &key).await?;
         create.bind(&api, namespace).await?;
 
-        let context = format!("{name}@{}", api.config.cluster_url.host().unwrap_or_default());
-        let key = crate::client_key_data(&key.serialize_pem())?;
+        let context = format!("{name}@{}", api.config().cluster_url.host().unwrap_or_default());
+        let key = rest::client_key_data(&key.serialize_pem())?;
         let user = json!({"client-certificate-data": certificate, "client-key-data": key});
         let config = json!({
             "apiVersion": "v1",
@@ -124,11 +125,11 @@ fn cluster_entry(api: &Api) -> Value {
         format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
     };
     let mut cluster = json!({"server": api.server()});
-    if let Some(roots) = &api.config.root_cert {
+    if let Some(roots) = &api.config().root_cert {
         cluster["certificate-authority-data"] =
             STANDARD.encode(roots.iter().map(pem).collect::<String>()).into();
     }
-    if let Some(name) = &api.config.tls_server_name {
+    if let Some(name) = &api.config().tls_server_name {
         cluster["tls-server-name"] = json!(name);
     }
     cluster

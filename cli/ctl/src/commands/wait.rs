@@ -4,11 +4,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::{items, text};
 use clap::Args;
 use serde_json::Value;
 
 use super::dry_run::{DryRun, WriteArgs};
-use crate::api::{items, text};
 use crate::error::found;
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use similar::TextDiff;
 
-use crate::api::remove;
+use crate::json_pointer::remove;
 use crate::terminal::{Color, Text};
 
 /// The annotation in which client-side apply records the manifest.

@@ -1,8 +1,7 @@
 //! The table of RBAC rules in `describe` and `auth can-i --list`.
 
+use apimachinery::json::strings;
 use serde_json::Value;
-
-use crate::api::strings;
 
 pub(crate) const HEADER: [&str; 4] = ["Resources", "Non-Resource URLs", "Resource Names", "Verbs"];
 

@@ -1,8 +1,8 @@
 //! Column-aligned tables. The upstream counterpart is cli-runtime's `printers.HumanReadablePrinter`.
 
+use apimachinery::json::{fields, items, text};
 use serde_json::Value;
 
-use crate::api::{fields, items, text};
 use crate::terminal::{Color, Text, escape, state_color};
 
 const PADDING: usize = 3;

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use cluster::process::current_thread_runtime;
 use ctl::KubeconfigArgs;
@@ -50,7 +50,7 @@ pub(crate) fn run(command: &EnvtestCommand) -> Result<ExitCode> {
     let out = &mut std::io::stdout();
     match command {
         EnvtestCommand::Assets { dir, agents } => {
-            writeln!(out, "{}", assets::write(dir, *agents)?.display())?
+            writeln!(out, "{}", assets::write(dir, &quoted_binary()?, *agents)?.display())?
         }
         EnvtestCommand::Start(args) => return standalone::run(args, out),
         EnvtestCommand::Mark { kubeconfig } => {
@@ -66,19 +66,25 @@ pub(crate) fn run(command: &EnvtestCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the path of this binary as a word for the shell.
+fn quoted_binary() -> Result<String> {
+    let binary = std::env::current_exe()?;
+    Ok(ctl::shell::quote(binary.to_str().context("the path of this binary is not UTF-8")?))
+}
+
 fn post(kubeconfig: &KubeconfigArgs, path: &str, body: &Value) -> Result<Reached> {
     current_thread_runtime()?.block_on(async {
         let api = kubeconfig.client()?;
-        let (status, body) = api.exchange(Request::post(path).body(body.to_string().into())?).await?;
-        match status {
-            StatusCode::OK => Ok(serde_json::from_slice(&body)?),
+        let reply = api.exchange(Request::post(path).body(body.to_string().into())?).await?;
+        match reply.status {
+            StatusCode::OK => Ok(serde_json::from_slice(&reply.body)?),
             StatusCode::NOT_FOUND => bail!(
                 "{} is not a throwaway control plane; use the kubeconfig of `xebec envtest start`",
                 api.server()
             ),
-            _ => match serde_json::from_slice::<Value>(&body).as_ref().map(|error| &error["message"]) {
-                Ok(Value::String(message)) => bail!("{message}"),
-                _ => bail!("{} responded with {status}", api.server()),
+            _ => match reply.json()["message"].as_str() {
+                Some(message) => bail!("{message}"),
+                None => bail!("{} responded with {}", api.server(), reply.status),
             },
         }
     })

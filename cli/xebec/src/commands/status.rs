@@ -7,11 +7,10 @@ use clap::{Args, ValueEnum};
 use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
 use cluster::clients::admin::HistoryStart;
 use cluster::process::current_thread_runtime;
-use cluster::status::{self, MasterReport, Report, UNREACHABLE, verdict};
+use cluster::status::{self, Assessment, MasterReport, UNREACHABLE};
 use ctl::terminal;
 use endpoints::status::Replica;
 use jiff::{SignedDuration, Timestamp};
-use serde::Serialize;
 use serde_json::json;
 
 use crate::flags::cluster::ClusterArgs;
@@ -53,29 +52,22 @@ pub(crate) fn run(status: &Status) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let runtime = current_thread_runtime()?;
-    let masters = runtime.block_on(status.cluster.masters())?;
-    let report = runtime.block_on(status::collect(cluster_dir.as_ref(), &masters))?;
-    let (verdict, reasons) = verdict::judge(&report);
-    let judged = Judged { warnings: verdict::warnings(&report), report, verdict: verdict.name(), reasons };
+    let judged = match &cluster_dir {
+        Some(dir) => runtime.block_on(status::assess_dir(dir.path()))?,
+        None => {
+            let masters = runtime.block_on(status.cluster.masters())?;
+            Assessment::of(runtime.block_on(status::collect(None, &masters))?)
+        }
+    };
     match status.output {
         Some(Output::Json) => terminal::write(ctl::pretty_json(&json!(judged)))?,
         output => terminal::write(terminal::highlight(&render(&judged, output == Some(Output::Wide))))?,
     }
-    Ok(ExitCode::from(verdict as u8))
-}
-
-/// Everything that the command prints.
-#[derive(Default, Serialize)]
-struct Judged {
-    #[serde(flatten)]
-    report: Report,
-    verdict: &'static str,
-    reasons: Vec<String>,
-    warnings: Vec<String>,
+    Ok(ExitCode::from(judged.verdict as u8))
 }
 
 /// Renders the report as text. `wide` adds diagnostic columns.
-fn render(judged: &Judged, wide: bool) -> String {
+fn render(judged: &Assessment, wide: bool) -> String {
     let report = &judged.report;
     let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
     if wide {
@@ -112,7 +104,7 @@ fn render(judged: &Judged, wide: bool) -> String {
             "no master is reachable; restart the masters to resume with their existing data".to_owned(),
         );
     }
-    lines.extend([String::new(), format!("verdict: {}", judged.verdict)]);
+    lines.extend([String::new(), format!("verdict: {}", judged.verdict.name())]);
     lines.extend(judged.reasons.iter().map(|reason| format!("  {reason}")));
     lines.extend(judged.warnings.iter().map(|warning| format!("warning: {warning}")));
     // A line feed would let a server's message forge a line of the report.
@@ -176,7 +168,7 @@ mod tests {
     use super::*;
 
     fn render_members(members: Vec<MasterReport>, wide: bool) -> String {
-        render(&Judged { report: Report { members, ..Report::default() }, ..Judged::default() }, wide)
+        render(&Assessment::of(status::Report { members, ..Default::default() }), wide)
     }
 
     #[test]

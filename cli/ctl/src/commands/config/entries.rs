@@ -2,13 +2,13 @@
 //! otherwise select a cluster.
 
 use anyhow::{Context, Result};
+use apimachinery::json::{items, text};
 use apimachinery::patch::merge_patch;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::{CURRENT, Files};
-use crate::api::{items, text};
 use crate::kubeconfig::overrides::Overrides;
 use crate::terminal;
 

@@ -1,14 +1,14 @@
 //! `xebec create token`: requests a token for a ServiceAccount.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use apimachinery::json::text;
 use clap::Args;
 use http::Method;
+use rest::JSON;
 use serde_json::json;
 
-use crate::api::{JSON, text};
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
 use crate::printers::Printer;
@@ -60,7 +60,9 @@ impl Token {
         let response = response.map_err(|error| anyhow!("failed to create token: {error:#}"))?;
         match printer {
             Some(mut printer) => printer.print(response),
-            None if std::io::stdout().is_terminal() => terminal::line(text(&response["status"]["token"])),
+            None if terminal::is_terminal(&std::io::stdout()) => {
+                terminal::line(text(&response["status"]["token"]))
+            }
             None => terminal::write(text(&response["status"]["token"])),
         }
     }

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use rest::Api;
 
-use crate::api::Api;
 use crate::discovery::Resource;
 use crate::error::status;
 

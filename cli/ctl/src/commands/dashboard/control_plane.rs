@@ -9,15 +9,15 @@ use component_base::health::Impact;
 use endpoints::leader::{LEADER_PATH, Leader};
 use endpoints::status::Status;
 use futures::future::join_all;
+use rest::Api;
+use rest::agreement::{Progress, SUCCESSION_PATH, Sample};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use super::access::is_forbidden;
-use crate::api::Api;
 use crate::kubeconfig::KubeconfigArgs;
-use crate::masters::agreement::{Progress, Sample};
-use crate::masters::{self, Masters, SUCCESSION_PATH};
+use crate::masters::{self, Masters};
 
 /// The time after which a master counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);

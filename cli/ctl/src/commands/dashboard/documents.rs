@@ -13,6 +13,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use apimachinery::json::items;
+use rest::{Api, JSON, with_query};
 use serde_json::{Value, json};
 
 use super::access::{Denials, is_allowed};
@@ -20,7 +22,6 @@ use super::control_plane::ControlPlane;
 use super::query::{Query, resource};
 use super::undo_command::UndoCommands;
 use super::{events, history, objects};
-use crate::api::{Api, JSON, items, with_query};
 use crate::kubeconfig::KubeconfigArgs;
 
 /// Leaves time to list a large cluster. After a failover, the page asks again without waiting for it.
@@ -69,7 +70,7 @@ impl Documents {
 
     /// Returns the `namespace` to show first, and the `namespaces` to suggest.
     async fn session(&self, api: &Api) -> Result<Value> {
-        let own = api.config.default_namespace.as_str();
+        let own = api.config().default_namespace.as_str();
         let namespace = match &self.namespace {
             Some(namespace) => namespace.as_str(),
             None if is_allowed(api, "list", &resource("v1", "pods"), "").await? => "",

@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 
 use anyhow::Result;
+use apimachinery::json::{items, text};
 use jiff::Timestamp;
+use rest::{Api, JSON, with_query};
 use serde_json::{Value, json};
 
 use super::health::timestamp;
 use super::query::{Query, ROWS_MAX, clip, resource};
-use crate::api::{Api, JSON, items, text, with_query};
 
 /// Returns the latest `rows`, newest first, and the number that `matched`.
 pub(super) async fn list(api: &Api, query: &Query) -> Result<Value> {

@@ -1,12 +1,12 @@
 //! Decides whether a pod, a workload or a node has a problem. Everything here is pure. The nearest upstream
 //! counterpart is `kstatus` in `sigs.k8s.io/cli-utils`.
 
+use apimachinery::json::{items, text};
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::query::clip;
-use crate::api::{items, text};
 
 /// How long a pod may be unready, or outlast its grace period. Most images are pulled and started sooner.
 const PATIENCE: SignedDuration = SignedDuration::from_mins(2);

@@ -1,15 +1,17 @@
 //! The reach of the time slider, the change feed, and the versions of one object (ADR 3).
 
 use anyhow::Result;
+use apimachinery::json::items;
+use rest::Api;
 use serde_json::{Value, json};
 
 use super::access::is_allowed;
 use super::objects::SOURCES;
 use super::query::{Query, resource};
 use super::undo_command::{UndoCommands, is_terminating};
-use crate::api::{Api, items, remove};
 use crate::error::{found, status};
 use crate::feed::{self, Feed};
+use crate::json_pointer::remove;
 use crate::point_in_time::PointInTime;
 use crate::printers::{diff, title};
 

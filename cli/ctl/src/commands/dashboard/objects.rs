@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::Result;
+use apimachinery::json::{items, text};
 use futures::future::try_join_all;
 use jiff::Timestamp;
+use rest::{Api, with_query};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::access::Denials;
 use super::health::{self, Health, Level, timestamp};
 use super::query::{Query, ROWS_MAX, clip, resource};
-use crate::api::{Api, items, text, with_query};
 
 /// A Table has a pod's status as `kubectl get` prints it.
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
+use rest::Api;
 
-use crate::api::Api;
 use crate::discovery::Resource;
 use crate::{feed, point_in_time};
 

@@ -3,12 +3,13 @@
 //! An administrator pastes it into a shell, and a tenant can name a Role `$(anything)`, so every word is quoted.
 
 use anyhow::Result;
+use apimachinery::json::{items, text};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::query::clip;
-use crate::api::{items, remove, text};
 use crate::commands::undo::{is_irreplaceable, is_storage, may_own_data};
+use crate::json_pointer::remove;
 use crate::kubeconfig::KubeconfigArgs;
 use crate::printers::{diff, title};
 use crate::shell::quote;

@@ -1,12 +1,12 @@
 //! Chooses the layout of a kind, and fetches the other objects that it shows.
 
+use apimachinery::json::{fields, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::page::Page;
 use super::{networking, node, pod, policy, storage, workloads};
-use crate::api::{fields, text};
 use crate::discovery::Resource;
 use crate::selection::controlled;
 use crate::session::Session;

@@ -1,12 +1,12 @@
 //! The layout of a Node, with its pods and what they have been allocated.
 
+use apimachinery::json::{fields, items, text};
 use resources::json::{JsonPodSpec, resource_list};
 use resources::list::Amount;
 use resources::{Quantity, ResourceList, Section};
 use serde_json::Value;
 
 use super::page::{Page, joined, time};
-use crate::api::{fields, items, text};
 use crate::commands::taint;
 use crate::commands::top::percent;
 use crate::printers::event::age;

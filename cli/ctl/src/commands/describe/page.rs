@@ -1,9 +1,9 @@
 //! The text of a description, and the parts that all kinds share.
 
+use apimachinery::json::{fields, items, text};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::api::{fields, items, text};
 use crate::printers::diff::LAST_APPLIED;
 use crate::printers::event::{age, interval, last_seen};
 use crate::printers::go_text;
@@ -154,7 +154,7 @@ impl Page {
         self.labels_and_annotations(&object["metadata"]);
         let mut rest = object.clone();
         for field in OMITTED {
-            crate::api::remove(&mut rest, &format!("/metadata/{field}"));
+            crate::json_pointer::remove(&mut rest, &format!("/metadata/{field}"));
         }
         self.tree(0, &rest);
     }

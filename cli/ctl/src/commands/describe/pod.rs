@@ -1,9 +1,9 @@
 //! The layouts of a Pod and of a pod template.
 
+use apimachinery::json::{fields, items, text};
 use serde_json::Value;
 
 use super::page::{Page, joined, or_none};
-use crate::api::{fields, items, text};
 use crate::printers::go_text;
 
 pub(super) fn template(page: &mut Page, template: &Value) {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use apimachinery::json::{fields, items, text};
 use serde_json::Value;
 
 use super::page::{Page, commas, or_none};
-use crate::api::{fields, items, text};
 use crate::printers::rules;
 use crate::selection::selector_text;
 use crate::session::Session;

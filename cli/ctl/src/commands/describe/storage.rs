@@ -1,9 +1,9 @@
 //! The layouts of volumes, claims and storage classes.
 
+use apimachinery::json::{fields, items, strings, text};
 use serde_json::Value;
 
 use super::page::{Page, commas, joined, label};
-use crate::api::{fields, items, strings, text};
 use crate::printers::go_text;
 
 /// A label, the field that it stands for, and what is shown if that is absent.

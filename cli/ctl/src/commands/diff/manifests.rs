@@ -3,15 +3,16 @@
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::json::text;
 use clap::Args;
 use serde_json::Value;
 
-use crate::api::{remove, text};
 use crate::commands::apply::{MergeArgs, Purpose};
 use crate::commands::dry_run::{DryRun, WriteArgs};
 use crate::commands::mutation::CONFLICTS_MAX;
 use crate::discovery::Resource;
 use crate::error::found;
+use crate::json_pointer::remove;
 use crate::kubeconfig::ConnectionArgs;
 use crate::manifest::{FileArgs, Manifest};
 use crate::printers::diff;

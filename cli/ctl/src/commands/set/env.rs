@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
+use apimachinery::json::{fields, items, text};
 use clap::{ArgAction, Args};
 use serde_json::{Value, json};
 
 use super::{containers, set};
-use crate::api::{fields, items, text};
 use crate::commands::creation::parse_pair;
 use crate::commands::mutation::{Mutation, map_at, set_list};
 use crate::selection::Target;
@@ -48,7 +48,7 @@ impl Env {
         let mut words = Vec::new();
         for word in self.env.iter().cloned().chain(arguments) {
             if word == "-" {
-                let input = std::io::read_to_string(std::io::stdin())?;
+                let input = crate::terminal::read_input()?;
                 words.extend(
                     input
                         .lines()

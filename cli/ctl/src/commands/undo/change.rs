@@ -1,9 +1,9 @@
 //! The entries of the change feed, as an undo needs them. Everything here is pure.
 
+use apimachinery::json::{items, text};
 use serde_json::Value;
 
 use super::restorable::{FIELD_MANAGER, declares_the_same, is_present};
-use crate::api::{items, text};
 use crate::discovery::Resource;
 use crate::feed;
 use crate::selection::Target;

@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use apimachinery::json::{items, text};
 use apimachinery::object;
 use component_base::Backoff;
 use http::Method;
+use rest::{Api, JSON, MERGE_PATCH, with_query};
 use serde_json::{Value, json};
 
 use super::change::Key;
 use super::restorable::{self, FIELD_MANAGER};
 use super::step::{Action, Step};
 use super::volumes::{self, Binding};
-use crate::api::{Api, JSON, MERGE_PATCH, items, text, with_query};
 use crate::discovery::Discovery;
 use crate::error::{found, status};
 use crate::{feed, terminal};

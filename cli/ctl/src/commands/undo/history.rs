@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
+use apimachinery::json::{items, text};
 use apimachinery::object;
+use rest::Api;
 use serde_json::Value;
 
 use super::change::{Change, Key, is_deletion};
@@ -11,7 +13,6 @@ use super::replay::{Replay, Timelines};
 use super::restorable;
 use super::scope::{Pattern, Scope};
 use super::survey;
-use crate::api::{Api, items, text};
 use crate::error::{found, status};
 use crate::feed;
 use crate::point_in_time::PointInTime;

@@ -6,6 +6,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use apimachinery::json::text;
 use apimachinery::object;
 use serde_json::Value;
 
@@ -15,7 +16,6 @@ use super::replay::{Timeline, Timelines, all_owners};
 use super::restorable::{self, is_irreplaceable, is_present, is_terminating, owners};
 use super::step::{Action, Skip, Step, Steps, is_planned};
 use super::{tracking, volumes};
-use crate::api::text;
 
 /// Owners nest less deeply than this, unless their references form a cycle.
 const OWNER_DEPTH_MAX: usize = 8;

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use apimachinery::json::fields;
 use apimachinery::object;
 use serde_json::{Value, json};
 
@@ -14,7 +15,6 @@ use super::restorable::{self, intent, is_derived, is_irreplaceable, is_present, 
 use super::scope::{Authors, Scope};
 use super::tracking;
 use super::volumes::{self, VolumeHistory};
-use crate::api::fields;
 
 /// What has happened to one object.
 #[derive(Default)]

@@ -1,10 +1,11 @@
 //! Decides which objects an undo writes, and in what form. Everything here is pure.
 
+use apimachinery::json::{items, text};
 use apimachinery::object;
 use serde_json::{Value, json};
 
-use crate::api::{items, remove, text};
 use crate::discovery::Resource;
+use crate::json_pointer::remove;
 
 /// The field manager of an undo's writes, by which a later undo recognizes them.
 pub(super) const FIELD_MANAGER: &str = "xebec-undo";

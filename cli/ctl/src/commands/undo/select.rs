@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::json::text;
 use apimachinery::object;
 use apimachinery::selector::LabelSelector;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use http::Method;
+use rest::{Api, JSON};
 use serde_json::json;
 
 use super::change::{Key, group_and_version};
@@ -16,7 +18,6 @@ use super::replay::Timelines;
 use super::report::Subject;
 use super::restorable::is_present;
 use super::scope::{Authors, Pattern, Scope};
-use crate::api::{Api, JSON, text};
 use crate::manifest::FileArgs;
 use crate::point_in_time::{self, PointInTime};
 use crate::selection::{Target, pairs};

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
+use apimachinery::json::text;
 use apimachinery::object;
 use http::Method;
+use rest::{Api, JSON, MERGE_PATCH, with_query};
 use serde_json::{Value, json};
 
 use super::change::{CLAIMS, Key, SECRETS};
@@ -12,7 +14,6 @@ use super::plan::Facts;
 use super::replay::Timelines;
 use super::restorable::{self, is_irreplaceable, is_terminating, may_own_data};
 use super::{tracking, volumes};
-use crate::api::{Api, JSON, MERGE_PATCH, text, with_query};
 use crate::error::{found, status};
 use crate::feed;
 use crate::point_in_time::PointInTime;

@@ -1,12 +1,12 @@
 //! Recognizes the claims and Secrets that belong to a custom resource without an owner reference. Many operators find
 //! them by label or by name, and delete them from a finalizer. Everything here is pure.
 
+use apimachinery::json::{fields, items, text};
 use apimachinery::object;
 use serde_json::Value;
 
 use super::change::Change;
 use super::restorable::{is_custom, is_irreplaceable, is_present, is_terminating, owners};
-use crate::api::{fields, items, text};
 
 /// Returns whether a finalizer of `resource` may delete `data`, which mentions it in its name, a label or an annotation.
 pub(super) fn may_finalize(resource: &Value, data: &Value) -> bool {

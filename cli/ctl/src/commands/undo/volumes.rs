@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use apimachinery::json::{items, text};
 use apimachinery::object;
 use serde_json::Value;
 
 use super::restorable::{is_core, is_present};
-use crate::api::{items, text};
 
 /// The annotation of a local volume whose node has been told to remove the directory. `Retain` comes too late then.
 const REMOVAL_REQUESTED: &str = "xebec.io/removal-asked";

@@ -9,6 +9,7 @@ use cluster::backup::cluster_keys::pki_of;
 use cluster::backup::location::Location;
 use cluster::backup::rehearsal;
 use cluster::backup::restore::{Options, restore_cluster};
+use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::flags::backup::RecoveryKeyArgs;
 use ctl::cluster_dirs;
 use etcdmain::StoreArgs;
@@ -112,7 +113,13 @@ impl Restore {
             (Some(Layout::Xebec), ..) if self.rehearsal => {
                 rehearsal::restore(backup, &dir, keys, options).await?
             }
-            (Some(Layout::Xebec), ..) => restore_cluster(backup, &dir, keys, key_id, options).await?,
+            (Some(Layout::Xebec), ..) => {
+                let restored = restore_cluster(backup, &dir, keys, key_id, options).await?;
+                if ClusterDir::new(&dir)?.cluster().exists() {
+                    cluster_dirs::record(&dir);
+                }
+                restored
+            }
             (Some(Layout::Upstream), _, None) => bail!(
                 "{name} was written by kube-apiserver; use `xebec import` to make it an Xebec cluster, or \
                  --data-dir to restore it into `xebec store` for kube-apiserver"

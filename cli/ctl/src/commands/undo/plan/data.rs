@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use apimachinery::json::items;
 use apimachinery::object;
 use serde_json::Value;
 
-use crate::api::items;
 use crate::commands::undo::change::{CLAIMS, Key};
 use crate::commands::undo::replay::{Timelines, all_owners};
 use crate::commands::undo::restorable::{self, is_irreplaceable};

@@ -4,6 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The path at which a master says which cluster it belongs to, in `cluster.id`, and hears of a restore. Only masters
+/// need the rest of the message, which `cluster::succession` defines.
+pub const SUCCESSION_PATH: &str = "/xebec/v1/succession";
 /// The time without progress after which a follower that is behind is stuck. An entry can take two fsyncs of a second
 /// each on the slowest disks that the store supports.
 pub const STUCK_AFTER: Duration = Duration::from_secs(3);
