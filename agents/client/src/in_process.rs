@@ -4,6 +4,7 @@
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use cluster_probes::Mutant;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::HeaderName;
@@ -52,7 +53,9 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(fence) = self.fence.clone() {
+        if let Some(fence) = self.fence.clone()
+            && !Mutant::FencingTokenOmitted.is_active()
+        {
             request.headers_mut().insert(FENCE_HEADER, fence);
         }
         request.headers_mut().insert(EAGER_BOOKMARKS, HeaderValue::from_static("true"));

@@ -2,13 +2,14 @@
 //! unreachable nodes as not ready. The upstream counterpart is `pkg/controller/nodelifecycle`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use client::k8s_openapi::api::coordination::v1::Lease;
 use client::k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::{Informer, Informers, ObjectKey};
+use cluster_probes::Mutant;
 use fencing::LEASE_NAMESPACE;
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -82,7 +83,7 @@ impl Controller for NodeLifecycleController {
             let Some(lease) = &change.new else { return };
             if lease.metadata.namespace.as_deref() == Some(LEASE_NAMESPACE) {
                 let name = lease.metadata.name.clone().unwrap_or_default();
-                last_heartbeat.lock().insert(name, Instant::now());
+                last_heartbeat.lock().insert(name, heartbeat_clock());
             }
         });
         let (queue, last_heartbeat, zones) = (queue.clone(), self.last_heartbeat.clone(), self.zones.clone());
@@ -94,7 +95,7 @@ impl Controller for NodeLifecycleController {
             if change.new.is_none() {
                 last_heartbeat.remove(&key.name);
             } else if ready_heartbeat(change.old.as_deref()) != ready_heartbeat(change.new.as_deref()) {
-                last_heartbeat.insert(key.name.clone(), Instant::now());
+                last_heartbeat.insert(key.name.clone(), heartbeat_clock());
             }
             drop(last_heartbeat);
             queue.add(key);
@@ -107,7 +108,7 @@ impl Controller for NodeLifecycleController {
 
     fn reset(&self) {
         // After a leader change, give every node a full grace period.
-        let now = Instant::now();
+        let now = heartbeat_clock();
         self.last_heartbeat.lock().values_mut().for_each(|at| *at = now);
     }
 
@@ -115,7 +116,8 @@ impl Controller for NodeLifecycleController {
         let Some(node) = self.nodes.get(key) else { return Plan::default() };
         let since_heartbeat = {
             let mut last_heartbeat = self.last_heartbeat.lock();
-            last_heartbeat.entry(key.name.clone()).or_insert_with(Instant::now).elapsed()
+            let last = *last_heartbeat.entry(key.name.clone()).or_insert_with(heartbeat_clock);
+            heartbeat_clock().saturating_duration_since(last)
         };
         let is_unknown = ready_status(&node) == "Unknown";
         let mut pods = if is_unknown { lookup::pods_on_node(&self.pods, &key.name) } else { Vec::new() };
@@ -124,6 +126,15 @@ impl Controller for NodeLifecycleController {
         let actions = plan(&View { node: &node, since_heartbeat, pods, may_evict, grace: self.grace, now });
         Plan { actions, requeue_after: Some(MONITOR_PERIOD) }
     }
+}
+
+/// Reads the clock that times heartbeats.
+fn heartbeat_clock() -> Instant {
+    if Mutant::HeartbeatsByWallClock.is_active() {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        return *ORIGIN + component_base::env::now().as_duration().unsigned_abs();
+    }
+    Instant::now()
 }
 
 fn conditions(node: &Node) -> &[NodeCondition] {

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use cluster_probes::Mutant;
 use serde::{Deserialize, Serialize};
 
 use crate::permit::{Permit, Timing};
@@ -131,10 +132,14 @@ impl Tenure {
 
     /// Decides on a Lease that names `holder`. It `is_armed` if it has a record in the phase `Armed`.
     pub fn right(&self, holder: Option<&Holder>, is_armed: bool, now: Duration) -> Right {
+        if Mutant::CloneRenewsLease.is_active() {
+            return Right::Renew;
+        }
         let needs_proof = is_armed && self.has_lapsed(now);
         let Some(holder) = holder else {
             // Deleting the Lease does not end the permits of the copy to which this one has yielded.
-            return if needs_proof || self.has_yielded { Right::Wait } else { Right::Renew };
+            let has_yielded = self.has_yielded && !Mutant::CloneCreatesDeletedLease.is_active();
+            return if needs_proof || has_yielded { Right::Wait } else { Right::Renew };
         };
         if self.claim.covers(holder) {
             return if needs_proof { Right::Resume } else { Right::Renew };

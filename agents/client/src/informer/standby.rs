@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cluster_probes::Mutant;
 use parking_lot::Mutex;
 
 use super::decode::{Named, Names, parse_version};
@@ -94,7 +95,10 @@ impl StandbyBuffer {
         let Names { namespace, name, resource_version } = metadata;
         state.resource_version = state.resource_version.max(parse_version(&resource_version));
         state.buffered_bytes += object.len();
-        let replaced = state.buffered.insert(ObjectKey::new(namespace, name), (object.into(), is_deleted));
+        let key = ObjectKey::new(namespace, name);
+        let is_deleted =
+            is_deleted && !(Mutant::StandbyLosesDeletions.is_active() && state.buffered.contains_key(&key));
+        let replaced = state.buffered.insert(key, (object.into(), is_deleted));
         state.buffered_bytes -= replaced.map_or(0, |(replaced, _)| replaced.len());
         while state.buffered_bytes > BUFFERED_BYTES_MAX {
             self.drain_one(&mut state);

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use cluster_probes::Mutant;
 use futures::FutureExt;
 use tokio::sync::watch;
 
@@ -30,6 +31,9 @@ where
                     return;
                 }
                 tracing::debug!(term = held.term, "leader lease lost; stopping work");
+                if Mutant::LapseStopsControllers.is_active() {
+                    let _ = lease.wait_for(|now| now.is_some() && other_term(now)).await;
+                }
                 // If the lease has already been reacquired, even in the same term, the work restarts.
                 continue;
             }

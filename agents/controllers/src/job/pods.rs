@@ -8,6 +8,7 @@ use std::time::Duration;
 use client::json::items_mut;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use cluster_probes::Mutant;
 use component_base::Backoff;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -175,7 +176,9 @@ pub(super) fn manage_pods(
     if !surplus.is_empty() {
         // Remove the finalizer first so that the deletion does not count as a failure.
         let removed = &surplus[..surplus.len().min(BURST_REPLICAS)];
-        let tracked = removed.iter().filter(|pod| pod_state::is_tracked(pod));
+        let tracked = removed
+            .iter()
+            .filter(|pod| pod_state::is_tracked(pod) && !Mutant::SurplusJobPodsFail.is_active());
         let removals = tracked.map(|pod| pod_state::remove_finalizer(pod)).collect();
         let deletes = removed.iter().map(|pod| Action::delete(pod.as_ref(), "")).collect();
         return (vec![removals, deletes], None);

@@ -7,6 +7,7 @@ use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use client::volume_claims::claim_names;
 use client::{Informer, Informers, ObjectKey};
+use cluster_probes::Mutant;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -57,7 +58,9 @@ impl Controller for EphemeralVolumeController {
         let (own, pods) = (queue.clone(), self.pods.clone());
         self.claims.on_change(move |change| {
             // A pod may be waiting for the claim of a previous pod with the same name to be deleted.
-            if let (Some(deleted), None) = (&change.old, &change.new) {
+            if let (Some(deleted), None) = (&change.old, &change.new)
+                && !Mutant::EphemeralClaimNotRecreated.is_active()
+            {
                 let key = ObjectKey::of(deleted.as_ref());
                 for pod in waiting_for(&key.name, &lookup::pods_with_claim(&pods, &key.namespace, &key.name))
                 {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client::kube::Client;
 use client::kube::client::Body;
+use cluster_probes::Mutant;
 use http::{Method, Request};
 use tokio::sync::watch;
 use tower::BoxError;
@@ -49,6 +50,7 @@ async fn ensure_holder(mut standing: watch::Receiver<Standing>) -> Result<(), Bo
     match &*standing.borrow() {
         Standing::Holder => Ok(()),
         Standing::Unknown => Err("the node's Lease cannot be read from the masters".into()),
+        Standing::Waiting(_) if Mutant::CloneSpeaksForNode.is_active() => Ok(()),
         Standing::Waiting(reason) => Err(reason.clone().into()),
     }
 }

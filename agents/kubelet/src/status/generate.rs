@@ -11,6 +11,7 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::pod_resources::{Section, qos_class, total_quantities};
+use cluster_probes::Mutant;
 use jiff::Timestamp;
 
 use crate::plan::sync_state::SyncState;
@@ -91,7 +92,7 @@ pub(crate) fn status(inputs: &StatusInputs) -> PodStatus {
         Some("Succeeded") => "Succeeded",
         Some("Failed") => "Failed",
         // A terminating pod restarts nothing, so its exit codes determine the final phase.
-        _ if inputs.terminating && !runs => outcome(&statuses),
+        _ if inputs.terminating && !runs && !Mutant::DeletedPodNeverEnds.is_active() => outcome(&statuses),
         before if restart_trigger(spec, inputs.observed).is_some() => before.unwrap_or("Pending"),
         _ => phase(spec, &init_statuses, &statuses),
     };
