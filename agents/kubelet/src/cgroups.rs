@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::{Pod, PodSpec};
+use client::k8s_openapi::api::core::v1::Pod;
 use client::pod_resources::qos_class;
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
@@ -370,19 +370,9 @@ async fn remove_orphans(config: &KubeletConfig, admitted: &AdmittedPods) {
     }
 }
 
-/// Creates a pod's cgroup. Must be called before its sandbox is created.
-pub(crate) async fn create_pod(config: &KubeletConfig, pod: &Pod) -> io::Result<()> {
+/// Creates a pod's cgroup if necessary, and applies `limits` to it.
+pub(crate) async fn set_pod(config: &KubeletConfig, pod: &Pod, limits: CgroupLimits) -> io::Result<()> {
     let Some(spec) = &pod.spec else { return Ok(()) };
-    update_pod(config, pod, spec, pod_limits(spec)).await
-}
-
-/// Applies `limits` to a pod's cgroup.
-pub(crate) async fn update_pod(
-    config: &KubeletConfig,
-    pod: &Pod,
-    spec: &PodSpec,
-    limits: CgroupLimits,
-) -> io::Result<()> {
     let (hierarchy, uid) = (Hierarchy::of(config), pod.metadata.uid.as_deref().unwrap_or_default());
     apply(&hierarchy, &hierarchy.pod(qos_class(spec), uid), &limits).await
 }

@@ -69,6 +69,8 @@ pub struct KubeletConfig {
     pub cni_conf_dir: Option<PathBuf>,
     /// Whether the node offers a directory for local-path volumes.
     pub has_local_path: bool,
+    /// The directory of local-path volumes. The path must be absolute because it is published on the Node.
+    pub local_path_dir: PathBuf,
     /// The enforcer of NetworkPolicies, for which new sandboxes wait.
     pub policy_enforcer: Option<Arc<dyn PolicyEnforcer>>,
     /// The continuous checks whose conditions the Node reports, or `None` for no checks.
@@ -231,7 +233,8 @@ impl KubeletConfig {
         containerd: Containerd,
         server: ServerConfig,
     ) -> KubeletConfig {
-        let root_dir = root_dir.into();
+        let root_dir: PathBuf = root_dir.into();
+        let absolute_root = std::path::absolute(&root_dir).unwrap_or_else(|_| root_dir.clone());
         KubeletConfig {
             node_name: node_name.into(),
             node_ip,
@@ -262,6 +265,7 @@ impl KubeletConfig {
             pod_network: PodNetwork::Bridge { bridge: "cni0".to_owned(), mtu: 0 },
             cni_conf_dir: None,
             has_local_path: true,
+            local_path_dir: absolute_root.join("local-path"),
             policy_enforcer: None,
             checks: None,
             server,
@@ -289,12 +293,6 @@ impl KubeletConfig {
 
     pub(crate) fn pod_dir(&self, uid: &str) -> PathBuf {
         self.root_dir.join("pods").join(uid)
-    }
-
-    /// Returns the directory of local-path volumes. The path is absolute because it is published on the Node.
-    pub(crate) fn local_path_dir(&self) -> PathBuf {
-        let root = std::path::absolute(&self.root_dir).unwrap_or_else(|_| self.root_dir.clone());
-        root.join("local-path")
     }
 
     pub(crate) fn runtime_socket(&self) -> PathBuf {

@@ -20,12 +20,12 @@ use component_base::process::Child;
 
 use crate::config::{CgroupDriver, Containerd, KubeletConfig};
 use crate::containerd::process::{Process, check_version};
-use crate::cri::Cri;
 use crate::error::KubeletError;
+use crate::remote_runtime::RemoteRuntime;
 
 /// Connects to containerd and checks for CRI v1. A managed instance is started first and gets the pause
 /// image. It runs until `tasks` stop.
-pub(crate) async fn start(config: &KubeletConfig, tasks: &Tasks) -> Result<Cri, KubeletError> {
+pub(crate) async fn start(config: &KubeletConfig, tasks: &Tasks) -> Result<RemoteRuntime, KubeletError> {
     match &config.containerd {
         Containerd::Endpoint(socket) => connect(socket).await,
         Containerd::Managed(managed) => {
@@ -48,7 +48,7 @@ pub(crate) async fn start(config: &KubeletConfig, tasks: &Tasks) -> Result<Cri, 
     }
 }
 
-async fn start_managed(process: &Process) -> Result<(Child, Cri), KubeletError> {
+async fn start_managed(process: &Process) -> Result<(Child, RemoteRuntime), KubeletError> {
     let child = process.adopt_or_start().await?;
     let cri = process.wait_until_ready(&child).await?;
     process.recover(&cri).await;
@@ -64,8 +64,8 @@ pub(crate) async fn cgroup_driver(socket: &Path) -> Result<CgroupDriver, Kubelet
     Ok(if uses_systemd { CgroupDriver::Systemd } else { CgroupDriver::Cgroupfs })
 }
 
-async fn connect(socket: &Path) -> Result<Cri, KubeletError> {
-    let cri = Cri::connect(socket).await.map_err(|error| {
+async fn connect(socket: &Path) -> Result<RemoteRuntime, KubeletError> {
+    let cri = RemoteRuntime::connect(socket).await.map_err(|error| {
         KubeletError::Containerd(format!(
             "{}: start the runtime that serves this socket (such as containerd 1.6 or later), or omit the socket to \
              let the worker run its own",

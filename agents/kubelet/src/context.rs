@@ -9,6 +9,7 @@ use problem_detector::Detector;
 
 use crate::config::KubeletConfig;
 use crate::cri::Cri;
+use crate::host::{MachineInfo, PodHost};
 use crate::pod::downward_api::NodeInfo;
 use crate::pod::object_cache::ObjectCache;
 
@@ -16,7 +17,9 @@ use crate::pod::object_cache::ObjectCache;
 /// it.
 pub(crate) struct NodeContext {
     pub(crate) config: KubeletConfig,
-    pub(crate) cri: Cri,
+    pub(crate) cri: Arc<dyn Cri>,
+    pub(crate) host: Arc<dyn PodHost>,
+    pub(crate) machine: MachineInfo,
     /// The name that the runtime reports, such as `containerd` or `cri-o`.
     pub(crate) runtime_name: String,
     /// API client with a concurrency limit.

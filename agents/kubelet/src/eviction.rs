@@ -25,6 +25,7 @@ use crate::eviction::policy::{Cause, ThresholdTimers, Victim};
 use crate::eviction::thresholds::{Pressure, Signal, Threshold};
 use crate::images::gc::ImageGc;
 use crate::pod::identity::{is_static, mirrored, runtime_uid};
+use crate::pod::spec::is_critical;
 use crate::stats::Stats;
 
 /// Time for which a pressure condition persists after its threshold was last met, as upstream.
@@ -49,7 +50,7 @@ impl ShutdownPhase {
     }
 
     pub(crate) fn includes(self, pod: &Pod) -> bool {
-        ShutdownPhase::terminates(pod) && (self.includes_critical || !policy::is_critical(pod))
+        ShutdownPhase::terminates(pod) && (self.includes_critical || !is_critical(pod))
     }
 }
 
@@ -97,7 +98,7 @@ impl EvictionManager {
     /// Returns the rejection message for a new pod under the current pressure, or `None` to admit it.
     pub(crate) fn admission_rejection(&self, pod: &Pod) -> Option<String> {
         let pressures = self.pressures();
-        if pressures.is_empty() || policy::is_critical(pod) {
+        if pressures.is_empty() || is_critical(pod) {
             return None;
         }
         let spec = pod.spec.as_ref()?;

@@ -24,14 +24,13 @@ use client::informer::Metadata;
 use client::k8s_openapi::api::core::v1::{Namespace, Pod};
 use client::kube::ResourceExt;
 use client::{Informer, Informers, ObjectKey};
-use component_base::{Impact, Job, Task};
+use component_base::{Impact, Job, Task, env};
 use fencing::{LABEL, Permit, Stamp, Tenure, Timing, Voters, Witnesses};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use self::files::{Markers, Order, Orders, SavedTenure};
 use self::standing::Standing;
-use crate::cgroups;
 use crate::cgroups::hierarchy::Hierarchy;
 use crate::context::NodeContext;
 use crate::pod::identity::{PodIdentity, is_static, mirrored, runtime_uid};
@@ -115,9 +114,9 @@ impl Fence {
         node: Arc<NodeContext>,
         informers: &Informers,
         pods: Informer<Pod>,
-        boot_id: String,
         standing: watch::Sender<Standing>,
     ) -> io::Result<Arc<Fence>> {
+        let boot_id = node.machine.boot_id.clone();
         let markers = Markers::below(&node.config.root_dir);
         let mut entries = BTreeMap::new();
         for uid in markers.list()? {
@@ -128,7 +127,7 @@ impl Fence {
             && orders.boot_id == boot_id
         {
             for (uid, Order { permit, .. }) in orders.pods {
-                let is_armed = permit.allows_start(fencing::now()) && entries.contains_key(&uid);
+                let is_armed = permit.allows_start(env::boot_time()) && entries.contains_key(&uid);
                 if is_armed {
                     tenure = Tenure::inherit(permit);
                 }
@@ -168,7 +167,7 @@ impl Fence {
     pub(crate) fn allows_start(&self, pod: &Pod) -> bool {
         let permit = self.state.lock().entries.get(runtime_uid(pod)).map(|entry| entry.permit);
         match permit {
-            Some(permit) => permit.allows_start(fencing::now()),
+            Some(permit) => permit.allows_start(env::boot_time()),
             None if is_static(pod) => true,
             // Until the namespaces are known, any pod may turn out to be fenced and running on another copy.
             None => self.namespaces.synced_version() > 0 && !self.opts_in(pod),
@@ -194,9 +193,9 @@ impl Fence {
         let mut reported = Vec::new();
         loop {
             self.wait_until(|| self.is_active()).await;
-            let expired = self.uids_where(|entry| entry.permit.has_expired(fencing::now()));
+            let expired = self.uids_where(|entry| entry.permit.has_expired(env::boot_time()));
             for uid in &expired {
-                self.cgroups(uid).iter().for_each(|cgroup| cgroups::kill_processes(cgroup));
+                self.cgroups(uid).iter().for_each(|cgroup| self.node.host.kill_processes(cgroup));
             }
             for uid in expired.iter().filter(|uid| !reported.contains(*uid)) {
                 tracing::warn!(uid, "stopped fenced pod because this host has not renewed the node's lease");
@@ -256,7 +255,7 @@ impl Fence {
 
     /// Extends the permits by a renewal or a round of promises that was `sent` at this time.
     fn extend(&self, state: &mut State, sent: Duration) {
-        let now = fencing::now();
+        let now = env::boot_time();
         state.tenure.extend(TIMING, sent, now);
         for entry in state.entries.values_mut() {
             entry.permit.extend(TIMING, sent, now);
@@ -268,7 +267,7 @@ impl Fence {
     /// or rolled back does not show that they have expired.
     fn revoke(&self, state: &mut State) {
         for entry in state.entries.values_mut() {
-            if entry.permit.allows_start(fencing::now()) {
+            if entry.permit.allows_start(env::boot_time()) {
                 entry.permit = Permit::EXPIRED;
             }
         }
@@ -287,10 +286,8 @@ impl Fence {
     /// Draws the stamp of a request. Two copies of a machine may share the state of the kernel's random generator for
     /// a while, so the stamp also depends on the nanosecond at which it is drawn.
     fn draw_stamp(&self) -> Stamp {
-        let mut random = [0_u8; 16];
-        aws_lc_rs::rand::fill(&mut random).expect("invariant: the system has a random generator");
         let mut hasher = DefaultHasher::new();
-        (random, fencing::now(), self.node.config.node_ip).hash(&mut hasher);
+        (env::random(), env::boot_time(), self.node.config.node_ip).hash(&mut hasher);
         hasher.finish()
     }
 

@@ -12,14 +12,15 @@ use client::k8s_openapi::api::core::v1::{Namespace, Node, NodeStatus, Pod, PodSt
 use client::kube::api::{Patch, PatchParams, PostParams};
 use client::kube::{self, Api};
 use client::{Informer, Informers, ObjectKey, Workqueue};
-use jiff::Timestamp;
+use component_base::env;
 use k8s_cri::v1 as cri;
 use tokio::sync::watch;
 
 use crate::config::{Containerd, KubeletConfig, ServerConfig};
 use crate::cri::Readiness;
+use crate::host::MachineInfo;
 use crate::node::lease;
-use crate::node::machine::{MachineInfo, Reserved};
+use crate::node::machine::Reserved;
 use crate::node::status::{self, NodeObservation};
 use crate::node::status_updater::next_report;
 use crate::plan::sync_state::SyncState;
@@ -58,8 +59,7 @@ impl HollowKubelet {
         config.has_local_path = false;
         config.node_labels.insert(taint.key.clone(), taint.value.clone().unwrap_or_default());
         config.node_taints.push(taint);
-        let mut node =
-            status::object(&config, &MACHINE, MACHINE.unreserved(Reserved::default()), Timestamp::now());
+        let mut node = status::object(&config, &MACHINE, MACHINE.unreserved(Reserved::default()), env::now());
         node.status = Some(node_status(&config, &NodeStatus::default()));
         Api::all(informers.client()).create(&PostParams::default(), &node).await?;
         informers.of::<Service>();
@@ -96,13 +96,8 @@ impl HollowKubelet {
             {
                 due_at = next_report();
             }
-            tokio::time::sleep(lease::until_slot(
-                name,
-                nodes,
-                self.config.lease_renew_interval,
-                Timestamp::now(),
-            ))
-            .await;
+            tokio::time::sleep(lease::until_slot(name, nodes, self.config.lease_renew_interval, env::now()))
+                .await;
         }
     }
 
@@ -150,21 +145,15 @@ fn node_status(config: &KubeletConfig, old: &NodeStatus) -> NodeStatus {
         is_shutting_down: false,
         problems: Vec::new(),
     };
-    let status = status::status(
-        config,
-        &MACHINE,
-        MACHINE.unreserved(Reserved::default()),
-        &seen,
-        old,
-        Timestamp::now(),
-    );
+    let status =
+        status::status(config, &MACHINE, MACHINE.unreserved(Reserved::default()), &seen, old, env::now());
     // With an address, the real nodes of the cluster would route to this one.
     NodeStatus { addresses: None, ..status }
 }
 
 /// Returns the status of a pod whose containers have all started and passed their probes.
 fn running_status(pod: &Pod) -> PodStatus {
-    let (now, id) = (Timestamp::now(), runtime_uid(pod));
+    let (now, id) = (env::now(), runtime_uid(pod));
     let mut observed = Observed::default();
     let mut sync_state = SyncState::default();
     observed.sandboxes.push(Sandbox { id: id.to_owned(), ready: true, attempt: 0, ips: Vec::new() });

@@ -9,6 +9,7 @@ use client::{Informer, kube};
 use component_base::{Health, Impact, Job, Task, Tasks};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use problem_detector::Scope;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -17,10 +18,11 @@ use crate::context::NodeContext;
 use crate::eviction::thresholds::Threshold;
 use crate::images::archives::Archives;
 use crate::images::gc::ImageGc;
-use crate::node::machine::{MachineInfo, NodeResources};
+use crate::node::machine::NodeResources;
 use crate::plugins::watcher::PluginWatcher;
 use crate::pod_workers::sync_loop;
 use crate::pod_workers::worker::WorkerContext;
+use crate::remote_runtime::RemoteRuntime;
 use crate::stats::Stats;
 use crate::volumes::csi::mounter::CsiVolumes;
 use crate::{cgroups, devices, eviction, fence, node, runtime, shutdown, stats, volumes};
@@ -40,13 +42,11 @@ pub(crate) struct Parts {
     pub(crate) pods: Informer<Pod>,
     /// A client without the concurrency limit, so that a burst of pods cannot delay the node lease.
     pub(crate) heartbeats: kube::Client,
-    pub(crate) stats: Arc<Stats>,
     pub(crate) csi: Arc<CsiVolumes>,
     pub(crate) csi_drivers: Informer<CSIDriver>,
     pub(crate) plugins: Arc<PluginWatcher>,
     pub(crate) archives: Arc<Archives>,
-    pub(crate) image_gc: Arc<ImageGc>,
-    pub(crate) machine: MachineInfo,
+    pub(crate) checks: Scope,
     pub(crate) allocatable: NodeResources,
     pub(crate) unreserved: NodeResources,
     pub(crate) thresholds: Vec<Threshold>,
@@ -54,17 +54,22 @@ pub(crate) struct Parts {
     pub(crate) stop: CancellationToken,
 }
 
-/// Starts all jobs.
-pub(crate) fn start(parts: Parts, tasks: &Tasks) {
+/// What the jobs of [`start_on_linux`] need in addition.
+#[derive(Clone)]
+pub(crate) struct LinuxParts {
+    pub(crate) runtime: RemoteRuntime,
+    pub(crate) stats: Arc<Stats>,
+    pub(crate) image_gc: Arc<ImageGc>,
+}
+
+/// Starts the jobs that work on any [`PodHost`](crate::PodHost).
+pub(crate) fn start(parts: &Parts, tasks: &Tasks) {
     let spawn = |job: Job, run: fn(Parts, Task) -> BoxFuture<'static, ()>| {
         let parts = parts.clone();
         tasks.spawn(job, move |task| run(parts.clone(), task));
     };
     let api = |name| Job::new(name, Impact::Degraded, CHECK_MASTERS).tolerating(API_TOLERANCE);
-    let host = |name| Job::new(name, Impact::Degraded, CHECK_HOST);
-    spawn(api("node-status"), |it, task| {
-        node::status_updater::run(it.workers, it.machine, it.allocatable, task).boxed()
-    });
+    spawn(api("node-status"), |it, task| node::status_updater::run(it.workers, it.allocatable, task).boxed());
     // A pod's system call can block the kubelet's threads, so the jobs that extend permits run elsewhere.
     let heartbeat_runtime = parts.node.config.fencing.runtime.as_ref().map(Handle::enter);
     spawn(api("node-lease"), |it, task| {
@@ -79,11 +84,8 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     spawn(fence::ARMING, |it, task| it.workers.fence.clone().keep_markers(task).boxed());
     spawn(fence::ARMING, |it, _| it.workers.fence.clone().keep_confirming(it.heartbeats).boxed());
     spawn(host("fence-deadlines"), |it, _| it.workers.fence.clone().back_up_enforcer().boxed());
-    let network =
-        Job::new("pod-network", Impact::Degraded, "check the host's links, routes and kernel modules");
-    spawn(network, |it, task| node::network::run(it.node.clone(), it.node.peers.clone(), task).boxed());
     spawn(host("problem-detector"), |it, task| {
-        node::problems::run(it.node, it.workers.eviction.clone(), it.health, task).boxed()
+        node::problems::run(it.node, it.workers.eviction.clone(), it.health, it.checks, task).boxed()
     });
     spawn(host("local-path"), |it, _| {
         volumes::local_path::run(it.node.clone(), it.node.nodes.clone()).boxed()
@@ -94,37 +96,13 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
     );
     spawn(api("csi"), |it, task| it.csi.run(it.node.nodes.clone(), it.plugins, task).boxed());
     spawn(host("plugin-watcher"), |it, _| it.plugins.run().boxed());
-    spawn(host("device-plugins"), |it, task| {
-        let dir = it.node.config.root_dir.join(DEVICE_PLUGINS_DIR);
-        devices::server::run(it.workers.devices.clone(), dir, task).boxed()
-    });
     spawn(api("resource-slices"), |it, task| {
         it.workers.runtime.claims.drivers.clone().remove_stale_slices(task).boxed()
     });
-    spawn(host("log-rotation"), |it, _| runtime::log_rotation::run(it.node).boxed());
     spawn(host("shutdown"), |it, _| {
         shutdown::run(it.node, it.workers.eviction.clone(), it.workers.admitted.clone(), it.pods, it.stop)
             .boxed()
     });
-    spawn(host("eviction"), |it, _| {
-        eviction::run(it.workers.eviction.clone(), it.node, it.stats, it.image_gc, it.pods, it.thresholds)
-            .boxed()
-    });
-    spawn(host("stats"), |it, _| stats::run(it.stats, it.node, it.pods).boxed());
-    spawn(host("volume-stats"), |it, _| {
-        stats::track_volumes(
-            it.stats,
-            it.workers.runtime.volumes.clone(),
-            it.workers.admitted.clone(),
-            it.pods,
-        )
-        .boxed()
-    });
-    spawn(host("cgroups"), |it, _| {
-        let NodeResources { cpu_milli, memory_bytes, .. } = it.unreserved;
-        cgroups::run(it.node, it.workers.admitted.clone(), cpu_milli, memory_bytes).boxed()
-    });
-    spawn(host("image-gc"), |it, _| it.image_gc.run().boxed());
     spawn(host("image-archives"), |it, _| it.archives.watch().boxed());
     spawn(Job::new("sync-loop", Impact::Unready, CHECK_HOST).with_grace(SYNC_LOOP_GRACE), |it, _| {
         Box::pin(async move {
@@ -133,4 +111,51 @@ pub(crate) fn start(parts: Parts, tasks: &Tasks) {
             sync_loop::run(it.workers, it.pods, it.stop).await;
         })
     });
+}
+
+/// Starts the jobs that configure and measure Linux and containerd directly.
+pub(crate) fn start_on_linux(parts: &Parts, linux: &LinuxParts, tasks: &Tasks) {
+    let spawn = |job: Job, run: fn(Parts, LinuxParts, Task) -> BoxFuture<'static, ()>| {
+        let (parts, linux) = (parts.clone(), linux.clone());
+        tasks.spawn(job, move |task| run(parts.clone(), linux.clone(), task));
+    };
+    let network =
+        Job::new("pod-network", Impact::Degraded, "check the host's links, routes and kernel modules");
+    spawn(network, |it, _, task| node::network::run(it.node.clone(), it.node.peers.clone(), task).boxed());
+    spawn(host("device-plugins"), |it, _, task| {
+        let dir = it.node.config.root_dir.join(DEVICE_PLUGINS_DIR);
+        devices::server::run(it.workers.devices.clone(), dir, task).boxed()
+    });
+    spawn(host("log-rotation"), |it, linux, _| runtime::log_rotation::run(it.node, linux.runtime).boxed());
+    spawn(host("eviction"), |it, linux, _| {
+        eviction::run(
+            it.workers.eviction.clone(),
+            it.node,
+            linux.stats,
+            linux.image_gc,
+            it.pods,
+            it.thresholds,
+        )
+        .boxed()
+    });
+    spawn(host("stats"), |it, linux, _| stats::run(linux.stats, it.node, it.pods).boxed());
+    spawn(host("volume-stats"), |it, linux, _| {
+        stats::track_volumes(
+            linux.stats,
+            it.workers.runtime.volumes.clone(),
+            it.workers.admitted.clone(),
+            it.pods,
+        )
+        .boxed()
+    });
+    spawn(host("cgroups"), |it, _, _| {
+        let NodeResources { cpu_milli, memory_bytes, .. } = it.unreserved;
+        cgroups::run(it.node, it.workers.admitted.clone(), cpu_milli, memory_bytes).boxed()
+    });
+    spawn(host("image-gc"), |_, linux, _| linux.image_gc.run().boxed());
+}
+
+/// Describes a job whose failures come from the host.
+fn host(name: &'static str) -> Job {
+    Job::new(name, Impact::Degraded, CHECK_HOST)
 }

@@ -35,8 +35,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::{Containerd, KubeletConfig, ManagedContainerd, ServerConfig};
 use crate::containerd::{import, pause};
-use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
+use crate::remote_runtime::RemoteRuntime;
 use crate::test_support::report_skipped;
 
 type Failure = Box<dyn Error + Send + Sync>;
@@ -247,7 +247,7 @@ async fn ready_kubelet(
     config: &KubeletConfig,
     api: &Api,
     stop: CancellationToken,
-) -> Result<(tokio::task::JoinHandle<Result<(), crate::KubeletError>>, Cri), Failure> {
+) -> Result<(tokio::task::JoinHandle<Result<(), crate::KubeletError>>, RemoteRuntime), Failure> {
     let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), stop.clone()));
     let ready = async || {
         let node = api.get("/api/v1/nodes/worker-1").unwrap_or_default();
@@ -259,7 +259,7 @@ async fn ready_kubelet(
         kubelet.await??;
         return Err(error);
     }
-    let cri = Cri::connect(&ManagedContainerd::debian(config_state(config)).socket()).await?;
+    let cri = RemoteRuntime::connect(&ManagedContainerd::debian(config_state(config)).socket()).await?;
     let busybox = std::fs::read("/bin/busybox")?;
     import::import(&cri, IMAGE, &pause::image_of("bin/busybox", &busybox, "amd64", "0")).await?;
     Ok((kubelet, cri))

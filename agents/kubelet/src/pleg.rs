@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use containerd_client::services::v1::SubscribeRequest;
-use containerd_client::services::v1::events_client::EventsClient;
 use k8s_cri::v1::{ContainerState, PodSandboxState};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -43,7 +41,7 @@ pub(crate) struct Relist {
 }
 
 /// Lists all sandboxes and containers, grouped by pod.
-pub(crate) async fn relist(cri: &Cri) -> Result<Relist, CriError> {
+pub(crate) async fn relist(cri: &dyn Cri) -> Result<Relist, CriError> {
     let mut listed = Relist::default();
     let started = Instant::now();
     let (sandboxes, containers) = (cri.sandboxes(&[]).await?, cri.containers(&[]).await?);
@@ -74,19 +72,10 @@ pub(crate) async fn relist(cri: &Cri) -> Result<Relist, CriError> {
     Ok(listed)
 }
 
-/// Subscribes to containerd's task events and notifies `hints` of each one. Resubscribes after errors.
-pub(crate) async fn listen(cri: Cri, hints: Arc<Notify>) {
+/// Subscribes to the exits of containers and notifies `hints` of each one. Resubscribes after errors.
+pub(crate) async fn listen(cri: Arc<dyn Cri>, hints: Arc<Notify>) {
     loop {
-        let mut events = EventsClient::new(cri.channel());
-        // Start events are omitted: a worker observes its own starts, and every event costs a full relist.
-        let filters = ["/tasks/exit", "/tasks/oom"];
-        let filters = filters.map(|topic| format!("namespace==k8s.io,topic=={topic}")).to_vec();
-        if let Ok(stream) = events.subscribe(SubscribeRequest { filters }).await {
-            let mut stream = stream.into_inner();
-            while let Ok(Some(_)) = stream.message().await {
-                hints.notify_one();
-            }
-        }
+        cri.watch_exits(&hints).await;
         tokio::time::sleep(RELIST_INTERVAL).await;
     }
 }

@@ -1,6 +1,7 @@
 //! Helpers that derive information from Pod objects: identity, container specs, resources, environment
 //! variables and the downward API.
 
+pub(crate) mod action;
 pub(crate) mod budget;
 pub(crate) mod downward_api;
 pub(crate) mod env;

@@ -86,7 +86,7 @@ fn oom_score_adj(pod: &PodSpec, memory_request: i128, node_memory_bytes: i128) -
 
 /// CPU and memory settings of a cgroup. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CgroupLimits {
+pub struct CgroupLimits {
     pub(crate) cpu_shares: i64,
     pub(crate) cpu_quota_micros: Option<i64>,
     pub(crate) memory_bytes: Option<i64>,

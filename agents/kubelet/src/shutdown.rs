@@ -68,7 +68,7 @@ pub(crate) async fn run(
 
 /// Stops all containers and sandboxes without reporting it, so that their pods start again after the boot. The pod
 /// workers must have stopped. Errors are ignored, because the caller kills what is left.
-pub(crate) async fn stop_remaining_pods(cri: &Cri) {
+pub(crate) async fn stop_remaining_pods(cri: &dyn Cri) {
     tracing::info!("host is shutting down; stopping containers");
     let stop = async {
         let containers = cri.containers(&[]).await.unwrap_or_default();

@@ -15,6 +15,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use client::kube::api::{DeleteParams, PostParams, Preconditions};
 use client::kube::{self, Api};
 use client::{Informer, ObjectKey};
+use component_base::env;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
@@ -43,7 +44,7 @@ pub(crate) async fn run(
     loop {
         let (path, name) = (dir.clone(), node.config.node_name.clone());
         let known = found.borrow().clone().unwrap_or_default();
-        let read = tokio::task::spawn_blocking(move || read(&path, &name, &known, Timestamp::now())).await;
+        let read = tokio::task::spawn_blocking(move || read(&path, &name, &known, env::now())).await;
         // If the read panicked, keep the current pods. The panic has already been logged.
         if let Ok(pods) = read {
             let uids = |pods: &StaticPods| pods.keys().cloned().collect::<Vec<_>>();

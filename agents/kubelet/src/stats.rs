@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use client::Informer;
 use client::k8s_openapi::api::core::v1::Pod;
+use component_base::env;
 use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 use tokio::sync::watch;
@@ -25,6 +26,7 @@ use crate::context::NodeContext;
 use crate::cri::{Cri, CriError};
 use crate::pod::identity::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity, runtime_uid};
 use crate::pod::resources::{has_storage_limit, value};
+use crate::remote_runtime::RemoteRuntime;
 use crate::stats::machine::{DiskUsage, FileSystem, MachineUsage};
 use crate::stats::volumes::VolumeStats;
 use crate::volumes::manager::VolumeManager;
@@ -155,7 +157,7 @@ impl Stats {
 /// Collects snapshots periodically.
 pub(crate) async fn run(stats: Arc<Stats>, node: Arc<NodeContext>, pods: Informer<Pod>) {
     let mut pause = FIRST_INTERVAL;
-    let mut all_walked = (Instant::now(), Timestamp::now());
+    let mut all_walked = (Instant::now(), env::now());
     loop {
         let is_requested = stats.is_walk_requested.swap(false, Ordering::Relaxed);
         let walks_all = is_requested || all_walked.0.elapsed() >= UNLIMITED_INTERVAL;
@@ -200,8 +202,8 @@ async fn measure(
     let stats = node.cri.stats().await?;
     let containers: HashMap<String, cri::Container> =
         node.cri.containers(&[]).await?.into_iter().map(|c| (c.id.clone(), c)).collect();
-    let images_bytes = node.cri.image_bytes().await.unwrap_or_default();
-    let at = Timestamp::now();
+    let images_bytes = RemoteRuntime::of(&*node.cri)?.image_bytes().await.unwrap_or_default();
+    let at = env::now();
     let mut snapshot = Snapshot { at, disks_at: at, images_bytes, ..Snapshot::default() };
     for stats in stats {
         add_layer(&mut snapshot, &stats);
@@ -261,7 +263,7 @@ fn add_layer(snapshot: &mut Snapshot, stats: &cri::ContainerStats) {
 }
 
 /// Returns the current memory usage of a pod's containers, by container ID.
-pub(crate) async fn memory_bytes(cri: &Cri, uid: &str) -> Result<BTreeMap<String, u64>, CriError> {
+pub(crate) async fn memory_bytes(cri: &dyn Cri, uid: &str) -> Result<BTreeMap<String, u64>, CriError> {
     let all = cri.stats().await?.into_iter().filter_map(|stats| usage(stats, &HashMap::new()));
     let own = all.filter(|(of, ..)| of == uid);
     Ok(own.map(|(_, _, container)| (container.id, container.memory_bytes)).collect())

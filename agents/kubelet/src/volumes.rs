@@ -5,7 +5,7 @@ mod atomic_writer;
 mod claim;
 pub(crate) mod csi;
 mod disk;
-mod empty_dir;
+pub(crate) mod empty_dir;
 pub(crate) mod error;
 mod expand;
 mod fs_group;

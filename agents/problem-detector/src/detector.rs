@@ -53,12 +53,23 @@ pub struct Detector {
     conditions: Mutex<BTreeMap<Check, Condition>>,
 }
 
+/// The checks that a [`Detector`] runs. The conditions of the others say that they have no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Only the worker's clock and background jobs, which need no privileges.
+    Worker,
+    /// Also the host's disk, CNI plugins and pod network.
+    Host,
+}
+
 /// What the kubelet provides to a running [`Detector`].
 pub struct Environment {
     /// All Nodes.
     pub nodes: Informer<Node>,
     /// The worker's background jobs.
     pub health: Health,
+    /// Which checks run.
+    pub scope: Scope,
     /// Where Events go.
     pub events: EventQueue,
     /// The object that they are about.
@@ -155,7 +166,10 @@ impl Rounds {
                 continue;
             }
             let nodes = self.environment.nodes.list();
-            let mut outcomes = self.check_host_and_network(&nodes).await;
+            let mut outcomes = match self.environment.scope {
+                Scope::Host => self.check_host_and_network(&nodes).await,
+                Scope::Worker => Vec::new(),
+            };
             // The masters may have failed during the round.
             let Some(clock) = self.clock() else { continue };
             outcomes.extend([(Check::Clock, clock), (Check::Tasks, check_tasks(&self.environment.health))]);

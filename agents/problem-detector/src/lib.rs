@@ -22,6 +22,6 @@ pub mod program;
 mod tracker;
 
 pub use config::{ClusterDns, Config};
-pub use detector::{Detector, Environment};
+pub use detector::{Detector, Environment, Scope};
 pub use finding::{Check, Finding, Outcome, Severity};
 pub use tracker::Condition;

@@ -5,9 +5,11 @@
 //! - Configuration is read and validated once, here. The kubelet and the proxy receive plain values.
 //! - If one component exits, the process exits.
 
+mod config;
 mod flags;
 mod host_firewall;
 mod leader_history;
+mod linux;
 mod master_discovery;
 mod node_ip;
 mod policy_gate;
@@ -17,4 +19,5 @@ mod shutdown;
 
 pub use flags::WorkerArgs;
 pub use kubelet::run_fence_enforcer;
-pub use server::{HEARTBEAT_THREAD, run};
+pub use linux::{HEARTBEAT_THREAD, run};
+pub use server::{JoinedNode, WorkerHost, serve};

@@ -20,10 +20,9 @@ use parking_lot::Mutex;
 use crate::admission::{Rejection, preemption};
 use crate::context::NodeContext;
 use crate::devices::manager::DeviceManager;
-use crate::eviction::policy::is_critical;
 use crate::metrics;
 use crate::pod::identity::is_static;
-use crate::pod::spec::is_terminal;
+use crate::pod::spec::{is_critical, is_terminal};
 use crate::resize::{ResourceState, from_status};
 
 /// Maximum wait for the Node informer to sync before admission falls back to the registered Node.

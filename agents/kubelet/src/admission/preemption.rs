@@ -6,8 +6,8 @@ use client::node_fit::Shortage;
 use client::pod_resources::{Resources, qos_class, requests};
 
 use crate::admission::Rejection;
-use crate::eviction::policy::is_critical;
 use crate::pod::identity::is_static;
+use crate::pod::spec::is_critical;
 
 struct Candidate<'a> {
     pod: &'a Pod,

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use component_base::env;
 use containerd_client::services::v1::content_client::ContentClient;
 use containerd_client::services::v1::images_client::ImagesClient;
 use containerd_client::services::v1::leases_client::LeasesClient;
@@ -15,14 +16,15 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request};
 
 use crate::containerd::pause::{self, Blob, PAUSE_IMAGE};
-use crate::cri::{Cri, CriError, NAMESPACE};
+use crate::cri::{Cri, CriError};
+use crate::remote_runtime::{NAMESPACE, RemoteRuntime};
 
 /// Maximum wait for an imported image to appear in CRI, which learns about it asynchronously.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASE: &str = "xebec-pause-import";
 
 /// Imports the pause image unless it is already present.
-pub(crate) async fn pause_image(cri: &Cri) -> Result<(), CriError> {
+pub(crate) async fn pause_image(cri: &RemoteRuntime) -> Result<(), CriError> {
     if cri.image(PAUSE_IMAGE).await?.is_some() {
         return Ok(());
     }
@@ -34,10 +36,10 @@ pub(crate) async fn pause_image(cri: &Cri) -> Result<(), CriError> {
 }
 
 /// Imports `image` as `name` and waits until it is visible through CRI.
-pub(crate) async fn import(cri: &Cri, name: &str, image: &pause::Image) -> Result<(), CriError> {
+pub(crate) async fn import(cri: &RemoteRuntime, name: &str, image: &pause::Image) -> Result<(), CriError> {
     // The lease protects the blobs from garbage collection until an image references them.
     let mut leases = LeasesClient::new(cri.channel());
-    let expires = (jiff::Timestamp::now() + Duration::from_secs(600)).to_string();
+    let expires = (env::now() + Duration::from_secs(600)).to_string();
     let labels = HashMap::from([("containerd.io/gc.expire".to_owned(), expires)]);
     ignore_already_exists(leases.create(with_lease(CreateRequest { id: LEASE.to_owned(), labels })).await)?;
 
@@ -85,7 +87,7 @@ pub(crate) async fn import(cri: &Cri, name: &str, image: &pause::Image) -> Resul
     Ok(())
 }
 
-async fn write(cri: &Cri, blob: &Blob, labels: HashMap<String, String>) -> Result<(), CriError> {
+async fn write(cri: &RemoteRuntime, blob: &Blob, labels: HashMap<String, String>) -> Result<(), CriError> {
     let request = WriteContentRequest {
         action: WriteAction::Commit.into(),
         r#ref: format!("xebec-import-{}", blob.digest),

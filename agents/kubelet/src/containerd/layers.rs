@@ -15,7 +15,8 @@ use containerd_client::services::v1::snapshots::{Info, Kind, ListSnapshotsReques
 use k8s_cri::v1::PodSandboxState;
 
 use crate::config::{KubeletConfig, ManagedContainerd};
-use crate::cri::{Cri, namespaced};
+use crate::cri::Cri;
+use crate::remote_runtime::{RemoteRuntime, namespaced};
 
 /// The layers of a managed containerd.
 #[derive(Clone)]
@@ -38,7 +39,7 @@ impl Layers {
 
     /// After a reboot, removes the layers that were not synced, and the root file systems built on them. The
     /// containers have exited, and keep their records and logs.
-    pub(super) async fn discard_unsynced(&self, cri: &Cri) -> io::Result<()> {
+    pub(super) async fn discard_unsynced(&self, cri: &RemoteRuntime) -> io::Result<()> {
         if self.checked.exists() {
             return Ok(());
         }
@@ -68,7 +69,7 @@ impl Layers {
     }
 
     /// Syncs the file system if there are new layers, and records them.
-    pub(super) async fn sync(&self, cri: &Cri) -> io::Result<()> {
+    pub(super) async fn sync(&self, cri: &RemoteRuntime) -> io::Result<()> {
         // Otherwise damaged layers would be recorded as sound.
         if !self.checked.exists() {
             return Ok(());
@@ -84,7 +85,7 @@ impl Layers {
         tokio::task::spawn_blocking(record).await?
     }
 
-    async fn list(&self, cri: &Cri) -> io::Result<Vec<Info>> {
+    async fn list(&self, cri: &RemoteRuntime) -> io::Result<Vec<Info>> {
         let request = ListSnapshotsRequest { snapshotter: self.snapshotter.clone(), filters: Vec::new() };
         let listed = SnapshotsClient::new(cri.channel()).list(namespaced(request)).await;
         let mut responses = listed.map_err(io::Error::other)?.into_inner();

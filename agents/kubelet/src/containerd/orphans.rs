@@ -24,7 +24,8 @@ use nix::unistd::Pid;
 use sha2::{Digest, Sha256};
 use tokio::net::UnixStream;
 
-use crate::cri::{Cri, CriError, NAMESPACE, namespaced};
+use crate::cri::{Cri, CriError};
+use crate::remote_runtime::{NAMESPACE, RemoteRuntime, namespaced};
 
 /// Directory of shim sockets, shared by all containerd instances on the host.
 const SHIM_SOCKETS: &str = "/run/containerd/s";
@@ -84,7 +85,7 @@ fn start_time(pid: Pid) -> Option<u64> {
 /// They belong to sandboxes that the CRI plugin does not know, because its predecessor was killed while
 /// creating or removing them. containerd cleans up after a dead shim, which also kills the shim's processes.
 pub(super) async fn kill_orphaned_shims(
-    cri: &Cri,
+    cri: &RemoteRuntime,
     containerd: Pid,
     socket: &Path,
     state: &Path,
@@ -107,7 +108,7 @@ pub(super) async fn kill_orphaned_shims(
 
 /// Removes the records and snapshots of containers that a previous containerd created and that the CRI plugin
 /// does not know.
-pub(super) async fn remove_orphaned_containers(cri: &Cri, pid_file: &Path) -> Result<(), CriError> {
+pub(super) async fn remove_orphaned_containers(cri: &RemoteRuntime, pid_file: &Path) -> Result<(), CriError> {
     let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
     let listed = containers.list(namespaced(ListContainersRequest::default())).await?.into_inner().containers;
     let mut known: BTreeSet<String> =
@@ -136,7 +137,7 @@ pub(super) fn ignore_not_found<T>(removed: Result<T, tonic::Status>) -> Result<(
 /// Removes network namespaces that a previous containerd created and that no sandbox references. containerd
 /// records a sandbox's namespace only after creating it, so a kill in between leaks it.
 pub(super) async fn remove_orphaned_netns(
-    cri: &Cri,
+    cri: &RemoteRuntime,
     dirs: &[PathBuf],
     pid_file: &Path,
 ) -> Result<(), CriError> {
@@ -168,7 +169,7 @@ pub(super) async fn remove_orphaned_netns(
 /// Releases the addresses that `host-local` has reserved in `data_dir` for no known sandbox. It does not sync its files,
 /// so a power failure can erase the owner, and the node would run out of addresses.
 pub(super) async fn release_orphaned_addresses(
-    cri: &Cri,
+    cri: &RemoteRuntime,
     data_dir: &Path,
     pid_file: &Path,
 ) -> Result<(), CriError> {
@@ -261,7 +262,7 @@ async fn is_refusing(socket: &Path) -> bool {
 
 /// Deletes the leases of a previous containerd, which would otherwise pin the partial results of interrupted
 /// calls for a day.
-pub(super) async fn delete_stale_leases(cri: &Cri, pid_file: &Path) -> Result<(), CriError> {
+pub(super) async fn delete_stale_leases(cri: &RemoteRuntime, pid_file: &Path) -> Result<(), CriError> {
     let mut leases = LeasesClient::new(cri.channel());
     let listed = leases.list(namespaced(ListRequest::default())).await?.into_inner().leases;
     for lease in listed {

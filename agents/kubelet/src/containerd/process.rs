@@ -17,6 +17,7 @@ use crate::containerd::{orphans, settings, shared_dirs};
 use crate::cri::Cri;
 use crate::error::KubeletError;
 use crate::host_layout;
+use crate::remote_runtime::RemoteRuntime;
 
 /// Maximum time from spawning the process to the first response of its CRI plugin.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +42,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(120);
 /// Size above which the log is truncated the next time containerd starts.
 const LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-pub(crate) async fn check_version(cri: &Cri) -> Result<(), KubeletError> {
+pub(crate) async fn check_version(cri: &RemoteRuntime) -> Result<(), KubeletError> {
     match cri.version().await {
         Ok(version) if version.runtime_api_version == "v1" => {
             tracing::info!(
@@ -114,7 +115,7 @@ impl Process {
     }
 
     /// Prepares a containerd that has just become ready for pods. Pods run even if this fails, as on a full disk.
-    pub(super) async fn recover(&self, cri: &Cri) {
+    pub(super) async fn recover(&self, cri: &RemoteRuntime) {
         self.publish_socket();
         if let Err(error) = self.layers.discard_unsynced(cri).await {
             tracing::warn!(%error, "failed to check the image layers");
@@ -160,7 +161,7 @@ impl Process {
     }
 
     /// Waits until the CRI plugin responds.
-    pub(super) async fn wait_until_ready(&self, child: &Child) -> Result<Cri, KubeletError> {
+    pub(super) async fn wait_until_ready(&self, child: &Child) -> Result<RemoteRuntime, KubeletError> {
         let deadline = Instant::now() + START_TIMEOUT;
         let socket = self.managed.socket();
         loop {
@@ -170,7 +171,7 @@ impl Process {
                     self.log_tail()
                 )));
             }
-            if let Ok(cri) = Cri::connect(&socket).await {
+            if let Ok(cri) = RemoteRuntime::connect(&socket).await {
                 match check_version(&cri).await {
                     Ok(()) => return Ok(cri),
                     // containerd rejects requests while it is loading plugins.
@@ -196,7 +197,7 @@ impl Process {
     }
 
     /// Restarts containerd whenever it exits, and terminates it when `tasks` stop.
-    pub(super) fn supervise(self, child: Child, cri: Cri, tasks: &Tasks) {
+    pub(super) fn supervise(self, child: Child, cri: RemoteRuntime, tasks: &Tasks) {
         let mut first = Some(child);
         tasks.spawn(JOB, move |task| {
             let mut program = Supervised { process: self.clone(), cri: cri.clone(), first: first.take() };
@@ -204,7 +205,7 @@ impl Process {
         });
     }
 
-    async fn clean_up(&self, cri: &Cri, pid: Pid) {
+    async fn clean_up(&self, cri: &RemoteRuntime, pid: Pid) {
         let (socket, state) = (self.managed.socket(), self.managed.state_dir.join("state"));
         // Remove bundles first, so that their shims are killed in the same pass.
         orphans::remove_dead_bundles(&state, &self.pid_path);
@@ -234,7 +235,7 @@ impl Process {
 
 struct Supervised {
     process: Process,
-    cri: Cri,
+    cri: RemoteRuntime,
     /// The process that the kubelet waited for at startup.
     first: Option<Child>,
 }

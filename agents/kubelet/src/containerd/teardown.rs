@@ -15,6 +15,7 @@ use crate::containerd::{orphans, settings};
 use crate::cri::{Cri, CriError};
 use crate::error::{KubeletError, io_error};
 use crate::mounts::{undo_make_shared, unmount_below};
+use crate::remote_runtime::RemoteRuntime;
 use crate::{cgroups, host_layout, log_links};
 
 /// Stops all sandboxes and containerd, then removes mounts, cgroups and runtime state. Idempotent.
@@ -26,7 +27,7 @@ pub(crate) async fn teardown(config: &KubeletConfig) -> Result<(), KubeletError>
         remove_logs(config);
     } else if let Containerd::Endpoint(socket) = &config.containerd {
         // The runtime is not ours to stop, but all of its sandboxes are, as for upstream's kubelet.
-        if let Err(error) = async { remove_sandboxes(&Cri::connect(socket).await?).await }.await {
+        if let Err(error) = async { remove_sandboxes(&RemoteRuntime::connect(socket).await?).await }.await {
             tracing::warn!(%error, "failed to remove sandboxes; killing their processes");
         }
         unmount(&[&config.root_dir.join("pods"), &config.root_dir.join("plugins")]);
@@ -73,7 +74,7 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
     Ok(())
 }
 
-async fn remove_sandboxes(cri: &Cri) -> Result<(), CriError> {
+async fn remove_sandboxes(cri: &RemoteRuntime) -> Result<(), CriError> {
     let removals = cri.sandboxes(&[]).await?.into_iter().map(|sandbox| async move {
         cri.stop_sandbox(&sandbox.id).await?;
         cri.remove_sandbox(&sandbox.id).await

@@ -5,17 +5,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use client::k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
+use client::k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use tokio::time::Instant;
 
 use crate::eviction::thresholds::{Signal, Threshold};
-use crate::pod::identity::{is_static, mirrored, runtime_uid};
+use crate::pod::identity::runtime_uid;
 use crate::pod::resources::{amount, binary, value};
-use crate::pod::spec::{all_containers, is_terminal};
+use crate::pod::spec::{all_containers, is_critical, is_terminal};
 use crate::stats::{ContainerUsage, PodUsage, Snapshot};
-
-/// Pods at or above this priority are exempt from node-pressure eviction.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// A pod selected for eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -194,15 +191,6 @@ fn is_active(pod: &Pod) -> bool {
     !is_terminal(pod) && pod.metadata.deletion_timestamp.is_none()
 }
 
-/// Returns whether a pod is exempt from eviction: a static pod, or one with a system-critical priority.
-pub(crate) fn is_critical(pod: &Pod) -> bool {
-    let empty = PodSpec::default();
-    let spec = pod.spec.as_ref().unwrap_or(&empty);
-    is_static(pod)
-        || mirrored(pod).is_some()
-        || spec.priority.is_some_and(|priority| priority >= CRITICAL_PRIORITY)
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -211,6 +199,7 @@ mod tests {
 
     use super::*;
     use crate::eviction::thresholds;
+    use crate::pod::spec::CRITICAL_PRIORITY;
     use crate::stats::Holdings;
     use crate::stats::machine::{DiskUsage, FileSystem, MachineUsage};
 

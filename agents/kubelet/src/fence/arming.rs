@@ -7,14 +7,13 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::Pod;
 use client::kube::{Api, Client};
-use component_base::Task;
+use component_base::{Task, env};
 use fencing::Permit;
 use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
 use super::renewal::{INTERVAL, TIMEOUT};
 use super::{Entry, Fence, TIMING, launcher};
-use crate::cgroups;
 use crate::pod::identity::{PodIdentity, runtime_uid};
 use crate::pod::spec::is_terminal;
 
@@ -66,7 +65,7 @@ impl Fence {
             if let Some(entry) = state.entries.get_mut(runtime_uid(pod)) {
                 entry.is_wanted = opts_in || !knows_namespaces;
             } else if opts_in {
-                let permit = Permit::provisional(TIMING, fencing::now());
+                let permit = Permit::provisional(TIMING, env::boot_time());
                 state.entries.insert(runtime_uid(pod).to_owned(), Entry::new(permit));
                 state.ordered_at = None;
             }
@@ -77,9 +76,9 @@ impl Fence {
         let ordered_at = {
             let mut state = self.state.lock();
             self.publish(&state)?;
-            *state.ordered_at.get_or_insert_with(fencing::now)
+            *state.ordered_at.get_or_insert_with(env::boot_time)
         };
-        launcher::ensure_running(&self.node.config.fencing, ordered_at).await
+        launcher::ensure_running(&*self.node.host, &self.node.config.fencing, ordered_at).await
     }
 
     /// Only the task that has instructed the enforcer adds entries, so the outcome applies to all of them.
@@ -118,12 +117,13 @@ impl Fence {
         let live: BTreeSet<&str> =
             pods.iter().filter(|pod| !is_terminal(pod)).map(|pod| runtime_uid(pod)).collect();
         ended.retain(|uid| {
-            !live.contains(uid.as_str()) && !self.cgroups(uid).iter().any(|cgroup| cgroups::is_used(cgroup))
+            !live.contains(uid.as_str())
+                && !self.cgroups(uid).iter().any(|cgroup| self.node.host.has_processes(cgroup))
         });
         let mut released = Vec::new();
         for (uid, entry) in &mut self.state.lock().entries {
             let is_disarmed =
-                !entry.is_wanted && !entry.may_be_listed && !entry.permit.has_expired(fencing::now());
+                !entry.is_wanted && !entry.may_be_listed && !entry.permit.has_expired(env::boot_time());
             if is_disarmed || ended.contains(uid) {
                 // No renewal lists an unmarked pod. If the removal fails halfway, the markers are written again.
                 entry.is_marked = false;
@@ -147,7 +147,7 @@ impl Fence {
         for pod in self.pods.list() {
             let uid = runtime_uid(&pod);
             if let Some(entry) = self.state.lock().entries.get(uid)
-                && !entry.permit.allows_start(fencing::now())
+                && !entry.permit.allows_start(env::boot_time())
                 && (renewal.pods.contains(uid) || !entry.is_wanted)
             {
                 reads.push(if_undeleted(client.clone(), PodIdentity::of(&pod)));
@@ -161,7 +161,7 @@ impl Fence {
         }
         // A write to a cgroup can block, so it must not happen under the lock that renewals need.
         for pod in &owned {
-            self.cgroups(&pod.uid).iter().for_each(|cgroup| cgroups::unseal(cgroup));
+            self.cgroups(&pod.uid).iter().for_each(|cgroup| self.node.host.unseal(cgroup));
         }
         let mut state = self.state.lock();
         if state.revocations != revocations {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::coordination::v1::Lease;
 use client::kube::api::{Patch, PatchParams};
 use client::kube::{self, Api, Client, ResourceExt};
-use component_base::{Health, Impact, Job, Task};
+use component_base::{Health, Impact, Job, Task, env};
 use fencing::{CONTENDER_ANNOTATION, LEASE_NAMESPACE, Phase, Poll, Question, Right};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -124,7 +124,7 @@ impl Contest {
                     return Ok(false);
                 }
                 if let Some(awaited) = &mut self.awaited
-                    && awaited.postpone_takeover(fencing::now())
+                    && awaited.postpone_takeover(env::boot_time())
                 {
                     return Ok(false);
                 }
@@ -148,7 +148,7 @@ impl Contest {
         if let Some(awaited) = &mut self.awaited {
             awaited.record_outage();
         }
-        let has_lapsed = self.fence.state.lock().tenure.has_lapsed(fencing::now());
+        let has_lapsed = self.fence.state.lock().tenure.has_lapsed(env::boot_time());
         let is_holder = *self.fence.standing.borrow() == Standing::Holder;
         if has_lapsed && is_holder && self.fence.is_active() {
             self.fence.standing.send_replace(Standing::Unknown);
@@ -194,11 +194,11 @@ impl Contest {
     /// ends after one wait, so that a host which cannot take over does not prevent a failover.
     async fn announce(&mut self, lease: &mut Lease, read_at: Duration) -> Result<(), kube::Error> {
         let is_recent = self.announced_at.is_some_and(|at| at.elapsed() < ANNOUNCE_INTERVAL);
-        if is_recent || TIMING.is_overdue(read_at, fencing::now()) {
+        if is_recent || TIMING.is_overdue(read_at, env::boot_time()) {
             return Ok(());
         }
         let config = &self.fence.node.config;
-        let contender = format!("{} {}", config.node_ip, jiff::Timestamp::now());
+        let contender = format!("{} {}", config.node_ip, env::now());
         let patch = json!({"metadata": {
             "resourceVersion": lease.resource_version(), "annotations": {CONTENDER_ANNOTATION: contender},
         }});
@@ -216,9 +216,9 @@ impl Contest {
         if let Some((stamp, age)) = leader.renewal_age
             && found.holder.as_ref().is_some_and(|holder| holder.stamp == stamp)
         {
-            seen = seen.map(|seen| seen.min(fencing::now().saturating_sub(age)));
+            seen = seen.map(|seen| seen.min(env::boot_time().saturating_sub(age)));
         }
-        if seen.is_some_and(|seen| !TIMING.is_overdue(seen, fencing::now())) {
+        if seen.is_some_and(|seen| !TIMING.is_overdue(seen, env::boot_time())) {
             return false;
         }
         let witnesses = match &found.record {
@@ -229,17 +229,19 @@ impl Contest {
         let remaining: BTreeSet<u64> =
             witnesses.iter().copied().filter(|id| leader.voters.contains_key(id)).collect();
         let has_waited =
-            self.awaited.is_some_and(|awaited| TIMING.is_overdue(awaited.read_at, fencing::now()));
+            self.awaited.is_some_and(|awaited| TIMING.is_overdue(awaited.read_at, env::boot_time()));
         let witnesses =
             if has_waited && 2 * remaining.len() <= witnesses.len() { remaining } else { witnesses };
 
-        let mut poll = Poll::start(fencing::now());
+        let mut poll = Poll::start(env::boot_time());
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let mut answers: FuturesUnordered<_> =
             leader.voters.into_values().map(|url| ask(&self.fence, url, &question)).collect();
         while !poll.allows_takeover(TIMING, seen, &witnesses) {
             match timeout_at(deadline, answers.next()).await {
-                Ok(Some(Ok(answer))) => poll.record(TIMING, answer.member, answer.quiet_for, fencing::now()),
+                Ok(Some(Ok(answer))) => {
+                    poll.record(TIMING, answer.member, answer.quiet_for, env::boot_time())
+                }
                 Ok(Some(Err(error))) => tracing::debug!(%error, "failed to read a master's promises"),
                 Ok(None) | Err(_) => return false,
             }

@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use component_base::env;
 use fencing::{Permit, Tenure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -106,7 +107,7 @@ impl Markers {
 
     pub(super) async fn add(&self, uids: Vec<String>) -> io::Result<()> {
         let dir = self.0.clone();
-        let added = tokio::task::spawn_blocking(move || {
+        let added = env::disk_operation(move || {
             fs::create_dir_all(&dir)?;
             for path in uids.iter().map(|uid| dir.join(uid)).filter(|path| !path.exists()) {
                 File::create(path)?;
@@ -119,7 +120,7 @@ impl Markers {
 
     pub(super) async fn remove(&self, uids: Vec<String>) -> io::Result<()> {
         let dir = self.0.clone();
-        tokio::task::spawn_blocking(move || uids.iter().try_for_each(|uid| remove(&dir.join(uid)))).await?
+        env::disk_operation(move || uids.iter().try_for_each(|uid| remove(&dir.join(uid)))).await?
     }
 }
 

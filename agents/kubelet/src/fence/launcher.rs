@@ -1,18 +1,16 @@
 //! Starts and stops the enforcer. It is not a supervised process, because it must outlive the worker.
 
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{fs, io};
 
-use component_base::process::{Child, KILL_TIMEOUT, Launch, Pid};
-use nix::sys::signal::{Signal, kill};
+use component_base::env;
+use component_base::process::KILL_TIMEOUT;
 use tokio::time::{Instant, sleep};
 
 use super::files::{Heartbeat, Orders};
 use crate::config::FencingConfig;
+use crate::host::FenceHost;
 
 /// The time after which an enforcer that does not respond has failed, so that renewals list no pods.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,28 +20,28 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Succeeds once an enforcer follows the orders that were written by `ordered_at`. Starts one if necessary.
-pub(super) async fn ensure_running(config: &FencingConfig, ordered_at: Duration) -> io::Result<()> {
+pub(super) async fn ensure_running(
+    host: &dyn FenceHost,
+    config: &FencingConfig,
+    ordered_at: Duration,
+) -> io::Result<()> {
     let dir = &config.state_dir;
     let log = dir.join("enforcer.log");
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let mut has_started = false;
     while Instant::now() < deadline {
-        let now = fencing::now();
-        match running(dir)? {
+        let now = env::boot_time();
+        match running(host, dir)? {
             Some(heartbeat) if now > heartbeat.read_at + STALLED_AFTER => {
-                // It fails only if the process has just exited.
-                let _ = kill(Pid::from_raw(heartbeat.pid), Signal::SIGKILL);
+                host.kill_enforcer(heartbeat.pid);
             }
             Some(heartbeat) if heartbeat.read_at < ordered_at => {}
             Some(Heartbeat { problem: Some(problem), .. }) => return Err(io::Error::other(problem)),
             Some(_) => return Ok(()),
             None if has_started => {}
             None => {
-                // This path works even while an upgrade replaces the file.
-                let mut command = Command::new("/proc/self/exe");
-                command.arg0("xebec").arg("fence-enforcer").arg(dir).stdin(Stdio::null());
-                let child = Child::spawn(Launch { command, log: Some(log.clone()), pid_file: None }).await?;
-                tracing::info!(pid = %child.pid(), "started fence enforcer");
+                let pid = host.start_enforcer(dir, &log).await?;
+                tracing::info!(pid, "started fence enforcer");
                 has_started = true;
             }
         }
@@ -53,14 +51,14 @@ pub(super) async fn ensure_running(config: &FencingConfig, ordered_at: Duration)
 }
 
 /// Makes the enforcer kill its pods and exit, and removes its directory.
-pub(crate) async fn teardown(config: &FencingConfig) -> io::Result<()> {
+pub(crate) async fn teardown(host: &dyn FenceHost, config: &FencingConfig) -> io::Result<()> {
     let dir = &config.state_dir;
     if !dir.exists() {
         return Ok(());
     }
     Orders::revoke(dir)?;
     let deadline = Instant::now() + KILL_TIMEOUT;
-    while running(dir)?.is_some() && Instant::now() < deadline {
+    while running(host, dir)?.is_some() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
     fs::remove_dir_all(dir)?;
@@ -70,9 +68,7 @@ pub(crate) async fn teardown(config: &FencingConfig) -> io::Result<()> {
 }
 
 /// Returns the last heartbeat if its process still exists.
-fn running(dir: &Path) -> io::Result<Option<Heartbeat>> {
+fn running(host: &dyn FenceHost, dir: &Path) -> io::Result<Option<Heartbeat>> {
     let Some(heartbeat) = Heartbeat::read(dir)? else { return Ok(None) };
-    let Ok(command) = fs::read(format!("/proc/{}/cmdline", heartbeat.pid)) else { return Ok(None) };
-    let is_enforcer = command.split(|byte| *byte == 0).nth(2) == Some(dir.as_os_str().as_bytes());
-    Ok(is_enforcer.then_some(heartbeat))
+    Ok(host.is_enforcer(heartbeat.pid, dir).then_some(heartbeat))
 }

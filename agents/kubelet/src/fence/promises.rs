@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use client::kube::{self, Client};
 use client::transport::request_once;
-use component_base::Task;
+use component_base::{Task, env};
 use fencing::{Answer, PATH, Question};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -49,7 +49,7 @@ pub(crate) async fn follow_voters(fence: Arc<Fence>, client: Client, task: Task)
 pub(crate) async fn collect(fence: Arc<Fence>) {
     loop {
         fence.wait_until(|| fence.is_active()).await;
-        let now = fencing::now();
+        let now = env::boot_time();
         let ending = fence
             .uids_where(|entry| !entry.permit.has_expired(now) && entry.permit.remaining(now) < ASK_BELOW);
         let has_lapsed = fence.state.lock().tenure.has_lapsed(now);
@@ -63,7 +63,7 @@ pub(crate) async fn collect(fence: Arc<Fence>) {
 
 /// Asks all voters once. The requests end with the round, so a late answer cannot count for a later one.
 async fn round(fence: &Fence) {
-    let sent = fencing::now();
+    let sent = env::boot_time();
     let stamp = fence.draw_stamp();
     let (voters, question) = {
         let mut state = fence.state.lock();

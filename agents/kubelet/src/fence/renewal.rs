@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::coordination::v1::Lease;
 use client::kube::ResourceExt;
+use component_base::env;
 use fencing::{ANNOTATION, CONTENDER_ANNOTATION, HOLDER_ANNOTATION, Holder, Phase, Record};
 
 use super::{Acknowledged, Fence, State, TIMING};
@@ -30,7 +31,7 @@ impl Found {
         let renewal = renewed.map_or(0, |time| time.0.as_microsecond());
         let annotations = lease.annotations();
         Found {
-            at: fencing::now(),
+            at: env::boot_time(),
             renewal,
             holder: annotations.get(HOLDER_ANNOTATION).and_then(|text| Holder::parse(text, renewal)),
             record: annotations.get(ANNOTATION).and_then(|text| Record::parse(text, renewal)),
@@ -88,7 +89,7 @@ impl Fence {
         let Renewal { holder, record } = renewal;
         let sent = holder.sent;
         let mut state = self.state.lock();
-        if !state.tenure.acknowledge(TIMING, &holder, fencing::now()) {
+        if !state.tenure.acknowledge(TIMING, &holder, env::boot_time()) {
             return;
         }
         let Some(record) = record else { return self.save(&state) };

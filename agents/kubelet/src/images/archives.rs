@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::{NodeContext, node_ref};
-use crate::cri::NAMESPACE;
+use crate::remote_runtime::NAMESPACE;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of scans after which a failed import is tried again, since the runtime may have been down.

@@ -13,6 +13,7 @@ use crate::admission::fit::AdmittedPods;
 use crate::containerd::pause::PAUSE_IMAGE;
 use crate::context::{NodeContext, node_ref};
 use crate::images::archives::Archives;
+use crate::remote_runtime::RemoteRuntime;
 use crate::stats::machine::FileSystem;
 
 /// Interval between GC passes, as upstream.
@@ -21,6 +22,7 @@ const GC_INTERVAL: Duration = Duration::from_secs(300);
 /// Image garbage collector. Tracks when each image on the node was first seen and last used.
 pub(crate) struct ImageGc {
     node: Arc<NodeContext>,
+    runtime: RemoteRuntime,
     admitted: Arc<AdmittedPods>,
     records: Mutex<HashMap<String, Record>>,
     archives: Arc<Archives>,
@@ -43,10 +45,11 @@ struct Candidate {
 impl ImageGc {
     pub(crate) fn new(
         node: Arc<NodeContext>,
+        runtime: RemoteRuntime,
         admitted: Arc<AdmittedPods>,
         archives: Arc<Archives>,
     ) -> ImageGc {
-        ImageGc { node, admitted, records: Mutex::default(), archives }
+        ImageGc { node, runtime, admitted, records: Mutex::default(), archives }
     }
 
     /// Runs periodic image garbage collection.
@@ -120,7 +123,7 @@ impl ImageGc {
     async fn free(&self, candidates: Vec<Candidate>, to_free: u64) -> u64 {
         let mut freed = 0;
         for image in choose(candidates, to_free, self.node.config.image_gc_age_min, Instant::now()) {
-            match self.node.cri.remove_image(&image.id).await {
+            match self.runtime.remove_image(&image.id).await {
                 Ok(()) => {
                     tracing::info!(image = image.id, bytes = image.bytes, "removed unused image");
                     freed += image.bytes;

@@ -6,6 +6,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cgroups;
 use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::KubeletConfig;
+use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
 use crate::live_tests::{Certificates, IMAGE, Outcome, POD, eventually, ready_kubelet, with_a_node};
 use crate::qos::CgroupLimits;

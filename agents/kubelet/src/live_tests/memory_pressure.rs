@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::KubeletConfig;
+use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
 use crate::live_tests::{Certificates, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
 

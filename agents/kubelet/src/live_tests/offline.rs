@@ -8,6 +8,7 @@ use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
 use crate::live_tests::{Certificates, Failure, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
 use crate::pod::identity::POD_NAME;
+use crate::remote_runtime::RemoteRuntime;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
@@ -30,13 +31,13 @@ fn pod(name: &str) -> Value {
 }
 
 /// Returns the ID of a pod's running container.
-async fn running(cri: &Cri, pod: &str) -> Result<Option<String>, Failure> {
+async fn running(cri: &RemoteRuntime, pod: &str) -> Result<Option<String>, Failure> {
     let state = i32::from(k8s_cri::v1::ContainerState::ContainerRunning);
     let all = cri.containers(&[(POD_NAME, pod)]).await?;
     Ok(all.into_iter().find(|container| container.state == state).map(|container| container.id))
 }
 
-async fn runs(cri: &Cri, pod: &str) -> bool {
+async fn runs(cri: &RemoteRuntime, pod: &str) -> bool {
     running(cri, pod).await.is_ok_and(|id| id.is_some())
 }
 

@@ -9,7 +9,7 @@ use client::k8s_openapi::api::core::v1::Node;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use client::kube::api::PostParams;
 use client::kube::{self, Api};
-use component_base::{Backoff, Health, Task};
+use component_base::{Backoff, Health, Task, env};
 use fencing::LEASE_NAMESPACE;
 use jiff::Timestamp;
 use tokio::time::timeout;
@@ -46,7 +46,7 @@ pub(crate) async fn run(
             if !contest.may_renew(&mut lease, &found).await? {
                 return Ok(None);
             }
-            let now = Timestamp::now();
+            let now = env::now();
             let renewal = fence.annotate(&mut lease, &found, now.as_microsecond());
             let written = write(&client, &node.config, lease, now).await?;
             fence.acknowledge(renewal);
@@ -76,7 +76,7 @@ pub(crate) async fn run(
                 &node.config.node_name,
                 node.peers.count(),
                 node.config.lease_renew_interval,
-                Timestamp::now(),
+                env::now(),
             )
         };
         // The timeout is the normal case.
@@ -102,7 +102,7 @@ pub(crate) async fn renew(
     cached: Option<Lease>,
 ) -> Result<Lease, kube::Error> {
     let lease = read(client, config, cached).await?;
-    write(client, config, lease, Timestamp::now()).await
+    write(client, config, lease, env::now()).await
 }
 
 /// Returns the Lease to renew, which has no resourceVersion if it does not exist yet.

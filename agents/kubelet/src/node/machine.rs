@@ -7,9 +7,11 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
+use crate::cgroups;
 use crate::config::KubeletConfig;
 use crate::error::KubeletError;
 use crate::eviction::thresholds::{Signal, Threshold};
+use crate::host::MachineInfo;
 use crate::pod::downward_api::NodeInfo;
 use crate::pod::resources::{milli_value, value};
 
@@ -54,23 +56,6 @@ pub(crate) fn reserved(config: &KubeletConfig) -> Result<Reserved, KubeletError>
     Ok(Reserved::parse(&config.kube_reserved)?.and(Reserved::parse(&config.system_reserved)?))
 }
 
-/// Static machine information, read once at startup and reported in the node status.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct MachineInfo {
-    pub(crate) cpus: usize,
-    pub(crate) memory_bytes: i128,
-    pub(crate) storage_bytes: i128,
-    pub(crate) machine_id: String,
-    pub(crate) system_uuid: String,
-    pub(crate) boot_id: String,
-    pub(crate) kernel: String,
-    pub(crate) os_image: String,
-    /// Architecture by its Go name, such as `amd64`.
-    pub(crate) architecture: &'static str,
-    /// Runtime name and version, such as `containerd://1.6.20`.
-    pub(crate) runtime: String,
-}
-
 impl MachineInfo {
     /// Reads the machine information. Storage capacity is that of the filesystem containing `root_dir`.
     pub(crate) fn read(root_dir: &Path, runtime: String) -> MachineInfo {
@@ -106,6 +91,8 @@ impl MachineInfo {
                 other => other,
             },
             runtime,
+            has_apparmor: read("/sys/module/apparmor/parameters/enabled").starts_with('Y'),
+            has_cgroup_v2: cgroups::is_v2(),
         }
     }
 
@@ -164,8 +151,7 @@ pub(crate) fn node_info(machine: &MachineInfo, allocatable: NodeResources, ip: I
         memory_bytes: allocatable.memory_bytes,
         machine_memory_bytes: machine.memory_bytes,
         storage_bytes: allocatable.storage_bytes,
-        has_apparmor: fs::read_to_string("/sys/module/apparmor/parameters/enabled")
-            .is_ok_and(|enabled| enabled.starts_with('Y')),
+        has_apparmor: machine.has_apparmor,
     }
 }
 

@@ -20,6 +20,7 @@ use crate::config::PodNetwork;
 use crate::context::{NodeContext, node_ref};
 use crate::cri::CriError;
 use crate::node::routes::{self, NextHops, Peer, Routes};
+use crate::remote_runtime::RemoteRuntime;
 
 /// Minimum interval between syncs, which coalesces the notifications of a burst of pods or of a link that returns.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -221,7 +222,9 @@ impl State {
     }
 
     async fn resize_sandbox(&self, id: &str, own_cidr: Subnet, mtu: u32) -> Result<(), Failure> {
-        let Some(path) = self.node.cri.sandbox_network(id).await? else { return Ok(()) };
+        let Some(path) = RemoteRuntime::of(&*self.node.cri)?.sandbox_network(id).await? else {
+            return Ok(());
+        };
         let inside = Links::open(Some(&Namespace::open(&path)?))?;
         for address in inside.addresses().await?.iter().map(|known| known.subnet.address()) {
             if own_cidr.contains(address) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use component_base::{Health, Task};
-use problem_detector::{ClusterDns, Config, Detector, Environment};
+use problem_detector::{ClusterDns, Config, Detector, Environment, Scope};
 
 use crate::config::{Containerd, KubeletConfig};
 use crate::context::{NodeContext, node_ref};
@@ -31,11 +31,18 @@ pub(crate) fn detector(config: &KubeletConfig) -> Option<Arc<Detector>> {
 }
 
 /// Runs the checks. Returns immediately if there are none.
-pub(crate) async fn run(node: Arc<NodeContext>, eviction: Arc<EvictionManager>, health: Health, task: Task) {
+pub(crate) async fn run(
+    node: Arc<NodeContext>,
+    eviction: Arc<EvictionManager>,
+    health: Health,
+    scope: Scope,
+    task: Task,
+) {
     let Some(detector) = node.problem_detector.clone() else { return task.finish() };
     let environment = Environment {
         nodes: node.peers.clone(),
         health,
+        scope,
         events: node.events.clone(),
         node: node_ref(&node.config.node_name),
         // The status updater waits for this.

@@ -17,7 +17,8 @@ use serde_json::{Value, json};
 use crate::config::KubeletConfig;
 use crate::cri::{CriError, Readiness};
 use crate::eviction::thresholds::Pressure;
-use crate::node::machine::{MachineInfo, NodeResources, Reserved};
+use crate::host::MachineInfo;
+use crate::node::machine::{NodeResources, Reserved};
 use crate::node::routes::LINK_ANNOTATION;
 
 /// Maximum number of images in the status, largest first, as upstream.
@@ -56,7 +57,7 @@ pub(crate) fn object(
     };
     let mut annotations = BTreeMap::new();
     if config.has_local_path {
-        annotations.insert(LOCAL_PATH_DIR.to_owned(), config.local_path_dir().display().to_string());
+        annotations.insert(LOCAL_PATH_DIR.to_owned(), config.local_path_dir.display().to_string());
     }
     annotations.extend(config.link_subnet.map(|subnet| (LINK_ANNOTATION.to_owned(), subnet.to_string())));
     let mut taints = config.node_taints.clone();

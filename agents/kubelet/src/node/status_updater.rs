@@ -8,13 +8,13 @@ use client::ObjectKey;
 use client::k8s_openapi::api::core::v1::{Node, NodeStatus};
 use client::kube::api::{Patch, PatchParams, PostParams};
 use client::kube::{self, Api};
-use component_base::{Backoff, Task};
-use jiff::Timestamp;
+use cluster_probes::Mutant;
+use component_base::{Backoff, Task, env};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::context::{NodeContext, node_ref};
-use crate::node::machine::{MachineInfo, NodeResources};
+use crate::node::machine::NodeResources;
 use crate::node::runtime_health::RuntimeHealth;
 use crate::node::status;
 use crate::pod_workers::worker::WorkerContext;
@@ -29,16 +29,11 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_s
 /// Returns when a status that has just been written is due again. It varies by half either way, or nodes that started
 /// together would report together forever.
 pub(crate) fn next_report() -> Instant {
-    Instant::now() + STATUS_REPORT_INTERVAL.mul_f64(0.5 + fastrand::f64())
+    Instant::now() + STATUS_REPORT_INTERVAL.mul_f64(0.5 + env::rng().f64())
 }
 
 /// Registers the Node and keeps its status up to date.
-pub(crate) async fn run(
-    workers: Arc<WorkerContext>,
-    machine: MachineInfo,
-    allocatable: NodeResources,
-    task: Task,
-) {
+pub(crate) async fn run(workers: Arc<WorkerContext>, allocatable: NodeResources, task: Task) {
     let WorkerContext { node, eviction, devices, admitted, .. } = &*workers;
     let mut backoff = RETRY;
     let api: Api<Node> = Api::all(node.client.clone());
@@ -49,7 +44,7 @@ pub(crate) async fn run(
     loop {
         let known = match registered.take() {
             Some(known) => known,
-            None => match register(&api, node, &machine, allocatable).await {
+            None => match register(&api, node, allocatable).await {
                 Ok(known) => {
                     node.events.normal(node_ref(&node.config.node_name), "Starting", "Starting kubelet.");
                     known
@@ -61,7 +56,7 @@ pub(crate) async fn run(
                 }
             },
         };
-        let now = Timestamp::now();
+        let now = env::now();
         if let Ok(Ok(listed)) = tokio::time::timeout(crate::cri::STATUS_TIMEOUT, node.cri.images()).await {
             images = listed;
         }
@@ -74,7 +69,7 @@ pub(crate) async fn run(
             is_shutting_down: eviction.shutdown().is_some(),
             problems: node.problem_detector.iter().flat_map(|detector| detector.conditions(&old)).collect(),
         };
-        let mut status = status::status(&node.config, &machine, allocatable, &seen, &old, now);
+        let mut status = status::status(&node.config, &node.machine, allocatable, &seen, &old, now);
         let published = node.nodes.get(&ObjectKey::new("", &node.config.node_name));
         let published = published.and_then(|node| node.status.clone()).unwrap_or_default();
         if node.config.has_external_cloud_provider {
@@ -92,6 +87,7 @@ pub(crate) async fn run(
             .is_none_or(|(last, due_at)| *due_at <= Instant::now() || !status::is_same(last, &status));
         registered = Some(known);
         if !due
+            && !Mutant::NodeStaysUnknown.is_active()
             && !status::has_same_conditions(&published, &status)
             && checked_at.elapsed() >= node.config.node_status_interval
         {
@@ -145,10 +141,9 @@ pub(crate) async fn run(
 async fn register(
     api: &Api<Node>,
     node: &NodeContext,
-    machine: &MachineInfo,
     allocatable: NodeResources,
 ) -> Result<Node, kube::Error> {
-    let object = status::object(&node.config, machine, allocatable, Timestamp::now());
+    let object = status::object(&node.config, &node.machine, allocatable, env::now());
     match api.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(response)) if response.code == 409 => {
             let meta = &object.metadata;

@@ -133,7 +133,10 @@ pub(crate) fn message_file(pod_dir: &Path, container: &str, attempt: u32) -> Pat
 pub(crate) fn pods_on_disk(config: &KubeletConfig) -> Vec<PodIdentity> {
     let names = |dir: &Path| -> Vec<String> {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+        let mut names: Vec<String> =
+            entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        names.sort();
+        names
     };
     let logs = names(&config.pod_logs_dir);
     let identity = |uid: String| {

@@ -5,6 +5,10 @@ use std::borrow::Cow;
 use client::k8s_openapi::api::core::v1::{Container as Spec, Pod, PodSpec, VolumeMount};
 
 use crate::pod::ephemeral;
+use crate::pod::identity::{is_static, mirrored};
+
+/// Pods at or above this priority are exempt from node-pressure eviction.
+pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// Iterates over a pod's init containers, then its regular containers.
 pub(crate) fn all_containers(spec: &PodSpec) -> impl Iterator<Item = &Spec> {
@@ -45,4 +49,13 @@ pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
 /// Returns the name of the pod's ServiceAccount.
 pub(crate) fn service_account(pod: &Pod) -> &str {
     pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default")
+}
+
+/// Returns whether a pod is exempt from eviction: a static pod, or one with a system-critical priority.
+pub(crate) fn is_critical(pod: &Pod) -> bool {
+    let empty = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&empty);
+    is_static(pod)
+        || mirrored(pod).is_some()
+        || spec.priority.is_some_and(|priority| priority >= CRITICAL_PRIORITY)
 }

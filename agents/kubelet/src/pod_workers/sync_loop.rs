@@ -193,7 +193,7 @@ impl SyncLoop {
     /// Terminates static pods whose manifests changed while the kubelet was down, so that none runs twice.
     async fn terminate_replaced_statics(&mut self) {
         let statics = self.statics.borrow().clone().unwrap_or_default();
-        for (uid, old) in pleg::relist(&self.node.cri).await.unwrap_or_default().owners {
+        for (uid, old) in pleg::relist(&*self.node.cri).await.unwrap_or_default().owners {
             let has_successor = statics.values().any(|new| ObjectKey::of(&**new) == ObjectKey::of(&old));
             if has_successor && !statics.contains_key(&uid) {
                 self.start(uid, DesiredPod { pod: Arc::new(old), mirror: None, gone: true });
@@ -243,7 +243,7 @@ impl SyncLoop {
     async fn relist(&mut self) {
         let previous = std::mem::replace(&mut self.relisted_at, Instant::now());
         metrics::RELIST_INTERVAL.with([]).observe(previous.elapsed().as_secs_f64());
-        let listed = match pleg::relist(&self.node.cri).await {
+        let listed = match pleg::relist(&*self.node.cri).await {
             Ok(listed) => listed,
             Err(error) => {
                 tracing::debug!(%error, "failed to list pods through CRI");

@@ -14,7 +14,7 @@ use client::k8s_openapi::api::core::v1::{
 };
 use client::kube::api::{DeleteParams, Preconditions};
 use client::kube::{self, Api};
-use component_base::Backoff;
+use component_base::{Backoff, env};
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::sync::{Notify, mpsc, watch};
@@ -33,11 +33,12 @@ use crate::metrics;
 use crate::plan::sync_state::{Failure, PullFailure, SyncState};
 use crate::plan::{self, Op, Plan, Termination};
 use crate::pleg::RELIST_INTERVAL;
+use crate::pod::action::Action;
 use crate::pod::identity::{PodIdentity, container_ref, is_static};
 use crate::pod::spec::{find_container, is_sidecar, is_terminal};
 use crate::pod::start_failure::{StartFailure, Waiting, waiting};
 use crate::pod_workers::background_pull::{BackgroundPull, Pulled};
-use crate::prober::handler::Action;
+use crate::prober::handler::Access;
 use crate::prober::manager::{ProbeKind, ProbeManager, ProbeResult, Target};
 use crate::resize::{self, PENDING, Resize, ResourceState, from_status, same_resources, with_resources_of};
 use crate::runtime::log_rotation;
@@ -106,7 +107,7 @@ impl WorkerContext {
         self.eviction.add(Victim { uid: uid(victim).to_owned(), message, cause: Cause::Preemption });
         let has_stopped = |observed: Observed| !observed.containers.iter().any(Container::is_running);
         let stopped = async {
-            while !observe(&self.node.cri, uid(victim)).await.is_ok_and(has_stopped) {
+            while !observe(&*self.node.cri, uid(victim)).await.is_ok_and(has_stopped) {
                 tokio::time::sleep(RELIST_INTERVAL).await;
             }
         };
@@ -171,7 +172,7 @@ impl Worker {
         changed: Arc<Notify>,
     ) -> Worker {
         let node = shared.node.clone();
-        let (probes, probe_results) = ProbeManager::new(node.cri.clone());
+        let (probes, probe_results) = ProbeManager::new(Access::of(&node));
         Worker {
             node,
             shared,
@@ -180,7 +181,7 @@ impl Worker {
             sync_state: SyncState::default(),
             probes,
             probe_results,
-            created_at: Timestamp::now(),
+            created_at: env::now(),
             terminating_since: None,
             status_manager: StatusManager::default(),
             waiting: BTreeMap::new(),
@@ -201,12 +202,12 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         let mut last_waiting = Plan::default().waiting;
         loop {
-            let now = Timestamp::now();
+            let now = env::now();
             let mut desired = self.desired.borrow_and_update().clone();
             if desired.gone {
                 self.shared.admitted.mark_gone(uid(&desired.pod));
             }
-            let observed = match observe(&self.node.cri, uid(&desired.pod)).await {
+            let observed = match observe(&*self.node.cri, uid(&desired.pod)).await {
                 Ok(observed) => observed,
                 Err(error) => {
                     tracing::warn!(%error, pod = %name(&desired.pod), "failed to get pod state through CRI");
@@ -278,12 +279,12 @@ impl Worker {
                         if status_delay.is_some() {
                             reported = self.report(&desired, &observed, now).await;
                         }
-                        resync_at = Some(after(Timestamp::now(), self.error_backoff.next_delay()));
+                        resync_at = Some(after(env::now(), self.error_backoff.next_delay()));
                     }
                 }
                 if matches!(plan.ops.last(), Some(Op::CreateSandbox { .. })) && self.sandbox_due > started {
                     let left = self.sandbox_due.saturating_duration_since(Instant::now());
-                    resync_at = earlier(plan.resync_at, after(Timestamp::now(), left));
+                    resync_at = earlier(plan.resync_at, after(env::now(), left));
                 }
             } else {
                 self.error_backoff.reset();
@@ -314,7 +315,7 @@ impl Worker {
     /// Waits for a pod update, a runtime change, a probe result or the deadline.
     async fn wait(&mut self, until: Option<Timestamp>) {
         let limit = until.map_or(RESYNC_INTERVAL, |until| {
-            let left = until.duration_since(Timestamp::now());
+            let left = until.duration_since(env::now());
             Duration::try_from(left).unwrap_or_default().min(RESYNC_INTERVAL)
         });
         tokio::select! {
@@ -620,7 +621,7 @@ impl Worker {
     }
 
     async fn step(&mut self, desired: &DesiredPod, observed: &Observed, op: &Op) -> StepResult {
-        let now = Timestamp::now();
+        let now = env::now();
         let pod = &desired.pod;
         match op {
             Op::CreateSandbox { .. } if Instant::now() < self.sandbox_due => StepResult::Waiting,
@@ -759,7 +760,7 @@ impl Worker {
             }
             Err(failure) => Err(failure),
         };
-        let now = Timestamp::now();
+        let now = env::now();
         if let (Some(resize), Some(spec)) = (&mut self.sync_state.resize, find_container(pod, name)) {
             resize.actuate(&spec);
         }
@@ -1017,7 +1018,7 @@ impl Worker {
                     let message = resize::message("error", pod, generation, Some(&error));
                     self.node.events.warning(object_ref, "ResizeError", message);
                 }
-                resize.failed = Some((first.unwrap_or(error), after(Timestamp::now(), RESIZE_RETRY)));
+                resize.failed = Some((first.unwrap_or(error), after(env::now(), RESIZE_RETRY)));
             }
         }
     }
@@ -1093,9 +1094,9 @@ impl Worker {
     async fn report_during_stop(&mut self, desired: &DesiredPod) {
         while let Some(result) = self.probe_results.recv().await {
             self.on_probe_result(result);
-            if let Ok(observed) = observe(&self.node.cri, uid(&desired.pod)).await {
+            if let Ok(observed) = observe(&*self.node.cri, uid(&desired.pod)).await {
                 self.update_container_state(&observed);
-                self.report(desired, &observed, Timestamp::now()).await;
+                self.report(desired, &observed, env::now()).await;
             }
         }
         // No more probe results will arrive.

@@ -1,6 +1,7 @@
 //! Handlers for probes and lifecycle hooks: exec, HTTP GET, TCP, gRPC health check and sleep. The upstream
 //! counterparts are `pkg/probe` and `pkg/kubelet/lifecycle`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Probe};
@@ -9,8 +10,11 @@ use http_body_util::{BodyExt, Limited};
 use transport::tls::{ClientTls, Trust};
 use transport::{Body, BoxError, Connector, Route};
 
-use self::HandlerError::{Failed, Unknown};
+use crate::context::NodeContext;
 use crate::cri::Cri;
+use crate::host::PodHost;
+use crate::pod::action::HandlerError::{Failed, Unknown};
+use crate::pod::action::{Action, HandlerError};
 use crate::pod::budget::Budget;
 use crate::pod::env::expand_all;
 
@@ -21,28 +25,17 @@ const EXPANSION_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of HTTP redirects, as upstream.
 const REDIRECTS_MAX: usize = 10;
 
-/// A handler with its host, port and variables resolved.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Exec { command: Vec<String> },
-    Http { host: String, port: u16, path: String, tls: bool, headers: Vec<(String, String)> },
-    Tcp { host: String, port: u16 },
-    Grpc { host: String, port: u16, service: String },
-    Sleep(Duration),
+/// The ways into a container: commands run through the runtime, and requests are sent from the host.
+#[derive(Clone)]
+pub(crate) struct Access {
+    pub(crate) cri: Arc<dyn Cri>,
+    pub(crate) host: Arc<dyn PodHost>,
 }
 
-/// Why a handler did not succeed, in upstream's words.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum HandlerError {
-    /// It ran, and the container failed it.
-    #[error("{0}")]
-    Failed(String),
-    /// It could not run, as when the runtime is down, which says nothing about the container.
-    #[error("{0}")]
-    Unknown(String),
-    /// It got a redirect that it does not follow, with this body. The probe passes, but has checked little.
-    #[error("Probe terminated redirects, Response body: {0}")]
-    Redirected(String),
+impl Access {
+    pub(crate) fn of(node: &NodeContext) -> Access {
+        Access { cri: node.cri.clone(), host: node.host.clone() }
+    }
 }
 
 impl Action {
@@ -91,32 +84,32 @@ impl Action {
     /// Runs the handler as a lifecycle hook, for which any HTTP status is a success. Errors match upstream's.
     pub(crate) async fn run(
         &self,
-        cri: &Cri,
+        access: &Access,
         container_id: &str,
         limit: Duration,
     ) -> Result<(), HandlerError> {
-        self.attempt(cri, container_id, limit, true).await
+        self.attempt(access, container_id, limit, true).await
     }
 
     /// Runs the handler as a probe.
     pub(crate) async fn probe(
         &self,
-        cri: &Cri,
+        access: &Access,
         container_id: &str,
         limit: Duration,
     ) -> Result<(), HandlerError> {
-        self.attempt(cri, container_id, limit, false).await
+        self.attempt(access, container_id, limit, false).await
     }
 
     async fn attempt(
         &self,
-        cri: &Cri,
+        access: &Access,
         container_id: &str,
         limit: Duration,
         is_hook: bool,
     ) -> Result<(), HandlerError> {
         if let Action::Exec { command } = self {
-            return match cri.exec(container_id, command.clone(), limit).await {
+            return match access.cri.exec(container_id, command.clone(), limit).await {
                 Ok(output) if output.exit_code == 0 => Ok(()),
                 Ok(output) => {
                     let text: String = output.output.trim_end().chars().take(BODY_BYTES_MAX).collect();
@@ -133,10 +126,13 @@ impl Action {
                 Err(error) => Err(Unknown(error.to_string())),
             };
         }
-        match tokio::time::timeout(limit, self.over_network(is_hook)).await {
-            Ok(result) => result,
+        if let Action::Sleep(time) = self {
             // A sleep that is cut short by the timeout is not a failure.
-            Err(_) if matches!(self, Action::Sleep(_)) => Ok(()),
+            tokio::time::sleep(limit.min(*time)).await;
+            return Ok(());
+        }
+        match tokio::time::timeout(limit, access.host.send_probe(self, container_id, is_hook)).await {
+            Ok(result) => result,
             Err(_) => Err(Failed(match self {
                 Action::Http { .. } => format!(
                     "Get {:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
@@ -153,13 +149,10 @@ impl Action {
         }
     }
 
-    async fn over_network(&self, any_status: bool) -> Result<(), HandlerError> {
+    /// Sends the request of an HTTP, TCP or gRPC handler.
+    pub(crate) async fn over_network(&self, any_status: bool) -> Result<(), HandlerError> {
         match self {
-            Action::Exec { .. } => Ok(()),
-            Action::Sleep(time) => {
-                tokio::time::sleep(*time).await;
-                Ok(())
-            }
+            Action::Exec { .. } | Action::Sleep(_) => Ok(()),
             Action::Tcp { .. } => transport::connector::dial(&self.address())
                 .await
                 .map(drop)
@@ -323,6 +316,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::test_support::without_runtime;
 
     const LIMIT: Duration = Duration::from_secs(10);
 
@@ -343,7 +337,7 @@ mod tests {
         let port = server.local_addr()?.port();
         let (host, path) = ("127.0.0.1".to_owned(), "/".to_owned());
         let get = Action::Http { host, port, path, tls: false, headers: Vec::new() };
-        let cri = Cri::unreachable();
+        let access = without_runtime();
         let respond_not_found = async || {
             let (mut stream, _) = server.accept().await?;
             let mut request = [0; 1024];
@@ -351,21 +345,21 @@ mod tests {
             assert!(request[..count].starts_with(b"GET / HTTP/1.1"));
             stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await
         };
-        let (served, probed) = tokio::join!(respond_not_found(), get.probe(&cri, "c", LIMIT));
+        let (served, probed) = tokio::join!(respond_not_found(), get.probe(&access, "c", LIMIT));
         served?;
         assert_eq!(probed, Err(Failed("HTTP probe failed with statuscode: 404".to_owned())));
-        let (served, hooked) = tokio::join!(respond_not_found(), get.run(&cri, "c", LIMIT));
+        let (served, hooked) = tokio::join!(respond_not_found(), get.run(&access, "c", LIMIT));
         served?;
         assert_eq!(hooked, Ok(()));
         let long = Action::Sleep(Duration::from_secs(3600));
-        assert_eq!(long.run(&cri, "c", Duration::from_millis(1)).await, Ok(()));
+        assert_eq!(long.run(&access, "c", Duration::from_millis(1)).await, Ok(()));
         Ok(())
     }
 
     #[tokio::test]
     async fn unreachable_runtime_is_a_probe_error_not_a_failure() {
         let exec = Action::Exec { command: vec!["true".to_owned()] };
-        assert!(matches!(exec.probe(&Cri::unreachable(), "c", LIMIT).await, Err(Unknown(_))));
+        assert!(matches!(exec.probe(&without_runtime(), "c", LIMIT).await, Err(Unknown(_))));
     }
 
     #[test]

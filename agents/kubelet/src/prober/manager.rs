@@ -6,15 +6,16 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Probe;
+use component_base::env;
 use jiff::Timestamp;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use crate::backoff::after;
-use crate::cri::Cri;
+use crate::pod::action::{Action, HandlerError};
 use crate::prober::attempts::Attempts;
-use crate::prober::handler::{Action, HandlerError};
+use crate::prober::handler::Access;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ProbeKind {
@@ -94,7 +95,7 @@ pub(crate) struct Target {
 
 /// The probe tasks of one pod. Dropping the manager aborts them.
 pub(crate) struct ProbeManager {
-    cri: Cri,
+    access: Access,
     tasks: JoinSet<()>,
     running: BTreeMap<(String, ProbeKind), AbortHandle>,
     results: mpsc::Sender<ProbeResult>,
@@ -104,10 +105,10 @@ pub(crate) struct ProbeManager {
 
 impl ProbeManager {
     /// Creates a manager and the receiver of its results. Probes block while the channel is full.
-    pub(crate) fn new(cri: Cri) -> (ProbeManager, mpsc::Receiver<ProbeResult>) {
+    pub(crate) fn new(access: Access) -> (ProbeManager, mpsc::Receiver<ProbeResult>) {
         let (results, receiver) = mpsc::channel(64);
-        let (tasks, since) = (JoinSet::new(), Timestamp::now());
-        (ProbeManager { cri, tasks, running: BTreeMap::new(), results, since }, receiver)
+        let (tasks, since) = (JoinSet::new(), env::now());
+        (ProbeManager { access, tasks, running: BTreeMap::new(), results, since }, receiver)
     }
 
     /// Starts a probe unless it is already running.
@@ -117,7 +118,7 @@ impl ProbeManager {
             return;
         }
         let delay = initial_delay(&target.probe, target.started_at, now) + jitter(&target, self.since, now);
-        let run = repeat(self.cri.clone(), target, delay, self.results.clone());
+        let run = repeat(self.access.clone(), target, delay, self.results.clone());
         self.running.insert(key, self.tasks.spawn(run));
     }
 
@@ -163,7 +164,7 @@ fn seconds(value: Option<i32>, default: u64) -> Duration {
     Duration::from_secs(value.and_then(|v| u64::try_from(v).ok()).filter(|v| *v > 0).unwrap_or(default))
 }
 
-async fn repeat(cri: Cri, target: Target, delay: Duration, results: mpsc::Sender<ProbeResult>) {
+async fn repeat(access: Access, target: Target, delay: Duration, results: mpsc::Sender<ProbeResult>) {
     let Target { container_id, kind, probe, action, verdict, .. } = target;
     let mut counter = ThresholdCounter::new(&probe, verdict);
     let attempts = Attempts((container_id.clone(), kind.name()));
@@ -175,7 +176,7 @@ async fn repeat(cri: Cri, target: Target, delay: Duration, results: mpsc::Sender
     loop {
         ticker.tick().await;
         let result = match &action {
-            Ok(action) => action.probe(&cri, &container_id, limit).await,
+            Ok(action) => action.probe(&access, &container_id, limit).await,
             Err(error) => Err(error.clone()),
         };
         attempts.count(match result {
@@ -213,6 +214,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::test_support::without_runtime;
 
     /// Runs a liveness probe with a 10 s period for 35 s. Returns the verdict and the number of failed
     /// attempts.
@@ -221,7 +223,7 @@ mod tests {
         let (container_id, kind) = ("c".to_owned(), ProbeKind::Liveness);
         let target = Target { container_id, kind, probe, action, started_at: None, verdict: Some(true) };
         let (results, mut found) = mpsc::channel(64);
-        let run = repeat(Cri::unreachable(), target, Duration::ZERO, results);
+        let run = repeat(without_runtime(), target, Duration::ZERO, results);
         let _ = tokio::time::timeout(Duration::from_secs(35), run).await;
         let (mut verdict, mut failures) = (None, 0);
         while let Some(probe_result) = found.recv().await {

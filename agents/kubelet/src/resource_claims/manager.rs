@@ -21,6 +21,7 @@ use crate::checkpoint::Checkpoint;
 use crate::context::NodeContext;
 use crate::keyed_mutex::KeyedMutex;
 use crate::pod::identity::runtime_uid;
+use crate::remote_runtime::RemoteRuntime;
 
 const CHECKPOINT_FILE: &str = "resource-claims.json";
 
@@ -163,7 +164,7 @@ impl ClaimManager {
             }
         }
         if let Some(first) = all.first()
-            && self.node.cri.ignores_cdi_devices().await?
+            && RemoteRuntime::of(&*self.node.cri)?.ignores_cdi_devices().await?
         {
             return Err(PrepareError::NoCdi(first.name.clone()));
         }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use component_base::env;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
@@ -13,6 +14,7 @@ use k8s_cri::v1 as cri;
 use crate::context::NodeContext;
 use crate::log_links;
 use crate::pod::identity::{self, CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity};
+use crate::remote_runtime::RemoteRuntime;
 use crate::runtime::observed::Container;
 
 /// Upstream's defaults: 10 MiB per file and five files per container.
@@ -23,7 +25,7 @@ const COMPRESSED: &str = "gz";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Periodically rotates the logs of running containers, and restores their links.
-pub(crate) async fn run(node: Arc<NodeContext>) {
+pub(crate) async fn run(node: Arc<NodeContext>, runtime: RemoteRuntime) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         log_links::remove_dangling(&node.config, &node.config.pod_logs_dir);
@@ -37,13 +39,13 @@ pub(crate) async fn run(node: Arc<NodeContext>) {
                 PodIdentity { namespace: label(POD_NAMESPACE), name: label(POD_NAME), uid: label(POD_UID) };
             log_links::create(&node.config, &pod, &label(CONTAINER_NAME), &container.id, &path);
             let log = path.clone();
-            let rotating = move || rotate(&log, LOG_BYTES_MAX, LOG_FILES_MAX, Timestamp::now());
+            let rotating = move || rotate(&log, LOG_BYTES_MAX, LOG_FILES_MAX, env::now());
             // Compression is too slow for the async runtime.
             let rotated = tokio::task::spawn_blocking(rotating).await;
             match rotated.unwrap_or_else(|error| Err(error.into())) {
                 Ok(false) => {}
                 Ok(true) => {
-                    if let Err(error) = node.cri.reopen_log(&container.id).await {
+                    if let Err(error) = runtime.reopen_log(&container.id).await {
                         tracing::warn!(%error, ?path, "failed to reopen rotated container log");
                     }
                 }

@@ -18,9 +18,10 @@ use tokio::time::Instant;
 
 use crate::context::NodeContext;
 use crate::devices::manager::DeviceManager;
+use crate::host::MountGuard;
 use crate::images::pull::ImagePuller;
 use crate::keyed_mutex::KeyedMutex;
-use crate::mounts::make_shared;
+use crate::pod::action::Action;
 use crate::pod::budget::Budget;
 use crate::pod::env::{self, EnvSources};
 use crate::pod::error::ResolveError;
@@ -29,7 +30,7 @@ use crate::pod::object_cache::FetchError;
 use crate::pod::spec::{find_container, mount_path};
 use crate::pod::start_failure::{StartFailure, waiting};
 use crate::pod::{env_file, ephemeral};
-use crate::prober::handler::Action;
+use crate::prober::handler::Access;
 use crate::qos::{CgroupLimits, container_resources, pod_limits};
 use crate::resize::{Resize, check_memory_decrease};
 use crate::resource_claims::manager::ClaimManager;
@@ -44,8 +45,8 @@ use crate::volumes::error::VolumeError;
 use crate::volumes::image::mount_image;
 use crate::volumes::manager::{VolumeContext, VolumeLocation, VolumeManager, has_content};
 use crate::volumes::nested;
-use crate::volumes::sub_path::{SubPathMounts, check_sub_path};
-use crate::{cgroups, log_links, stats};
+use crate::volumes::sub_path::check_sub_path;
+use crate::{log_links, stats};
 
 /// Minimum time between the stop signal and SIGKILL, as upstream.
 const GRACE_MIN: Duration = Duration::from_secs(2);
@@ -78,6 +79,7 @@ impl RuntimeManager {
         RuntimeManager {
             volumes: Arc::new(VolumeManager::new(
                 &node.config.root_dir,
+                node.host.clone(),
                 node.client.clone(),
                 csi,
                 node.config.token_key.clone(),
@@ -87,14 +89,15 @@ impl RuntimeManager {
             puller: ImagePuller::new(node.clone()),
             starts: KeyedMutex::new(),
             // Starting containers is mostly CPU-bound.
-            limiter: StartLimiter::new(std::thread::available_parallelism().map_or(1, usize::from).max(2)),
+            limiter: StartLimiter::new(node.machine.cpus.max(2)),
             node,
         }
     }
 
     /// Reads the node's resolver configuration, which DHCP may have changed since the last sandbox.
     fn resolver(&self) -> Result<Resolver, SandboxError> {
-        let read = |path: &Path| fs::read_to_string(path).map(|text| Resolver::parse(&text));
+        let read =
+            |path: &Path| fs::read_to_string(self.node.host.locate(path)).map(|text| Resolver::parse(&text));
         let Some(path) = &self.node.config.resolv_conf else {
             let [own, upstream] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"]
                 .map(|path| read(path.as_ref()).unwrap_or_default());
@@ -144,7 +147,10 @@ impl RuntimeManager {
         let own = fs::create_dir_all(self.node.config.pod_dir(&identity.uid));
         let made = own.and_then(|()| fs::create_dir_all(identity.log_dir(&self.node.config)));
         made.map_err(|error| failed(SandboxError::Io(error)))?;
-        cgroups::create_pod(&self.node.config, pod)
+        let limits = pod.spec.as_ref().map(pod_limits).unwrap_or_default();
+        self.node
+            .host
+            .set_pod_cgroup(&self.node.config, pod, limits)
             .await
             .map_err(|source| failed(SandboxError::Cgroups { uid: identity.uid.clone(), source }))?;
         let mut sandbox =
@@ -300,7 +306,7 @@ impl RuntimeManager {
         if let Some(hook) = hook {
             let ip = ips.first().map(String::as_str).unwrap_or_default();
             let result = match Action::from_hook(hook, spec, ip) {
-                Ok(action) => action.run(&self.node.cri, &id, POST_START_TIMEOUT).await,
+                Ok(action) => action.run(&Access::of(&self.node), &id, POST_START_TIMEOUT).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
@@ -359,12 +365,12 @@ impl RuntimeManager {
     ) -> Result<(), ResizeError> {
         let (Some(spec), Some(before)) = (&pod.spec, &resize.actuated.spec) else { return Ok(()) };
         let unread = |source| ResizeError::Usage { pod: PodIdentity::of(pod).log_name(), source };
-        let used = stats::memory_bytes(&self.node.cri, &PodIdentity::of(pod).uid).await.map_err(unread)?;
+        let used = stats::memory_bytes(&*self.node.cri, &PodIdentity::of(pod).uid).await.map_err(unread)?;
         if let Some(problem) = check_memory_decrease(before, spec, containers, &used) {
             return Err(ResizeError::BelowUsage(problem));
         }
         let (old, new) = (pod_limits(before), pod_limits(spec));
-        let apply = |limits: CgroupLimits| cgroups::update_pod(&self.node.config, pod, spec, limits);
+        let apply = |limits: CgroupLimits| self.node.host.set_pod_cgroup(&self.node.config, pod, limits);
         // A container's limit may not exceed the pod's, so grow the pod first and shrink it last.
         apply(old.max(new)).await?;
         for (name, id) in containers {
@@ -404,7 +410,7 @@ impl RuntimeManager {
         if let Some((spec, hook)) = hook.filter(|_| !grace.is_zero()) {
             let ip = ips.first().map(String::as_str).unwrap_or_default();
             let result = match Action::from_hook(hook, spec, ip) {
-                Ok(action) => action.run(&self.node.cri, &container.id, grace).await,
+                Ok(action) => action.run(&Access::of(&self.node), &container.id, grace).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
@@ -441,7 +447,7 @@ impl RuntimeManager {
             fs::remove_dir_all(&logs)?;
         }
         log_links::remove_dangling(&self.node.config, &logs);
-        cgroups::remove_pod(&self.node.config, &identity.uid).await;
+        self.node.host.remove_pod_cgroup(&self.node.config, &identity.uid).await;
         // This comes last: if the kubelet stops meanwhile, the directory is the only record of what is left.
         self.volumes.remove_pod_dir(&identity.uid).await
     }
@@ -454,7 +460,7 @@ impl RuntimeManager {
         attempt: u32,
         image: &cri::Image,
         target: Option<String>,
-    ) -> Result<(cri::ContainerConfig, SubPathMounts), ConfigError> {
+    ) -> Result<(cri::ContainerConfig, Vec<MountGuard>), ConfigError> {
         check_not_root(pod, spec, image)?;
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let (config_maps, secrets) = env::references(spec);
@@ -505,7 +511,7 @@ impl RuntimeManager {
             mounts,
             devices,
             node_memory_bytes: self.node.info.machine_memory_bytes,
-            has_cgroup_v2: cgroups::is_v2(),
+            has_cgroup_v2: self.node.machine.has_cgroup_v2,
             config: &self.node.config,
         };
         let mut config = cri_config::container(pod, spec, inputs)?;
@@ -529,10 +535,10 @@ impl RuntimeManager {
         attempt: u32,
         environment: &[(String, String)],
         locations: &BTreeMap<String, VolumeLocation>,
-    ) -> Result<(Vec<cri::Mount>, SubPathMounts), ConfigError> {
+    ) -> Result<(Vec<cri::Mount>, Vec<MountGuard>), ConfigError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let variables = env::variables(environment);
-        let (mut mounts, mut sub_paths) = (Vec::new(), SubPathMounts::default());
+        let (mut mounts, mut sub_paths) = (Vec::new(), Vec::new());
         for (index, wanted) in spec.volume_mounts.iter().flatten().enumerate() {
             let location =
                 locations.get(&wanted.name).ok_or_else(|| missing_volume(&wanted.name, "mount", spec))?;
@@ -552,15 +558,17 @@ impl RuntimeManager {
                     check_sub_path(&path)?;
                     let bound = self.volumes.sub_path_target(uid, &spec.name, index);
                     let (volume, part, target) = (location.path.clone(), path.clone(), bound.clone());
+                    let host = self.node.host.clone();
                     // A network file system can hang, which must not stop the node's other work.
-                    let bind = move || sub_paths.bind(&volume, &part, &target).map(|()| sub_paths);
+                    let bind = move || host.bind_sub_path(&volume, &part, &target);
                     let outcome = tokio::task::spawn_blocking(bind).await;
-                    sub_paths = outcome.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+                    let guard = outcome.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
                         let (volume, container) = (&wanted.name, &spec.name);
                         // Only log the details: they would let a pod probe the host filesystem with symlinks.
                         tracing::warn!(%error, uid, container, volume, path, "failed to mount subPath");
                         ConfigError::BindSubPath { volume: volume.clone(), container: container.clone() }
                     })?;
+                    sub_paths.push(guard);
                     bound
                 }
                 None => location.path.clone(),
@@ -572,7 +580,9 @@ impl RuntimeManager {
             };
             let root = &self.node.config.root_dir;
             if propagation != cri::MountPropagation::PropagationPrivate && host_path.starts_with(root) {
-                make_shared(root)
+                self.node
+                    .host
+                    .make_shared(root)
                     .map_err(|source| ConfigError::Propagation { path: root.clone(), source })?;
             }
             mounts.push(cri::Mount {
@@ -592,7 +602,8 @@ impl RuntimeManager {
         if !taken("/etc/hosts") {
             let path = dir.join("etc-hosts");
             // The node's entries are only used for host network pods.
-            let node_hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
+            let node_hosts =
+                fs::read_to_string(self.node.host.locate("/etc/hosts".as_ref())).unwrap_or_default();
             let hosts = hosts_file(&self.node.config, pod, ips, &node_hosts);
             // Avoid rewriting the file: other containers have it mounted and would briefly see it empty.
             // They can also write to it, so it is read only if it has the expected size.

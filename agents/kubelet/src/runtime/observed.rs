@@ -118,7 +118,7 @@ impl Observed {
 }
 
 /// Reads the state of the pod with `uid` from the runtime.
-pub(crate) async fn observe(cri: &Cri, uid: &str) -> Result<Observed, CriError> {
+pub(crate) async fn observe(cri: &dyn Cri, uid: &str) -> Result<Observed, CriError> {
     let mut listed = cri.sandboxes(&[(POD_UID, uid)]).await?;
     listed.sort_by_key(|sandbox| std::cmp::Reverse(sandbox.created_at));
     let mut sandboxes = Vec::new();

@@ -60,7 +60,7 @@ pub(crate) async fn handle(
     let id = running(server, pod, container).await?;
     let options = StreamOptions::of(query);
     let url =
-        server.node.cri.attach_url(&id, options.stdin, options.stdout, options.stderr, options.tty).await;
+        server.runtime.attach_url(&id, options.stdin, options.stdout, options.stderr, options.tty).await;
     let url = url.map_err(|error| HttpError::internal(error.to_string()))?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
     server.spawn_stream(slot, bridge(upgrading, url, options));

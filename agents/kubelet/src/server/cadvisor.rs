@@ -4,6 +4,7 @@
 
 use std::fs;
 
+use component_base::env;
 use jiff::Timestamp;
 
 use crate::cgroups::counters::{ContainerCgroup, Counter};
@@ -67,7 +68,7 @@ const fn count(file: &'static str, key: &'static str) -> Counter {
 pub(crate) async fn container_metrics(server: &Server) -> Result<String, HttpError> {
     let snapshot = server.stats.latest();
     let hierarchy = Hierarchy::of(&server.node.config);
-    let rendered = tokio::task::spawn_blocking(move || render(&snapshot, &hierarchy, Timestamp::now()));
+    let rendered = tokio::task::spawn_blocking(move || render(&snapshot, &hierarchy, env::now()));
     rendered.await.map_err(|error| HttpError::internal(error.to_string()))
 }
 

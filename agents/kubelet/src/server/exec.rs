@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Containerd;
-use crate::cri::Cri;
+use crate::remote_runtime::RemoteRuntime;
 use crate::server::attach::{StreamOptions, bridge};
 use crate::server::channels::{self, Received, Receiver, STDERR, STDOUT, Sender, Upgrading};
 use crate::server::exec_process::{Command, ExecError, Process, ProcessHandle};
@@ -49,7 +49,7 @@ pub(crate) async fn handle(
     let slot = server.stream_slot(pod)?;
     let container_id = running(server, pod, container).await?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
-    let cri = server.node.cri.clone();
+    let cri = server.runtime.clone();
     if let Containerd::Managed(managed) = &server.node.config.containerd {
         // The FIFOs are in the state directory, so that exec works on a full disk.
         let session = Session { cri, dir: managed.state_dir.join("exec"), container_id, command };
@@ -68,7 +68,7 @@ pub(crate) async fn handle(
 }
 
 struct Session {
-    cri: Cri,
+    cri: RemoteRuntime,
     dir: PathBuf,
     container_id: String,
     command: Command,

@@ -6,14 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use component_base::Backoff;
+use component_base::{Backoff, env};
 use containerd_client::services::v1::containers_client::ContainersClient;
 use containerd_client::services::v1::tasks_client::TasksClient;
 use containerd_client::services::v1::{
     CloseIoRequest, DeleteProcessRequest, ExecProcessRequest, GetContainerRequest, KillRequest,
     ResizePtyRequest, StartRequest, WaitRequest,
 };
-use jiff::Timestamp;
 use nix::errno::Errno;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
@@ -23,7 +22,8 @@ use tokio::net::unix::pipe;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::cri::{Cri, CriError, namespaced};
+use crate::cri::CriError;
+use crate::remote_runtime::{RemoteRuntime, namespaced};
 
 const PROCESS_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Process";
 const SIGKILL: u32 = 9;
@@ -81,7 +81,7 @@ pub(crate) struct ProcessHandle {
 impl Process {
     /// Starts `command` in a container, with its FIFOs under `dir`.
     pub(crate) async fn start(
-        cri: &Cri,
+        cri: &RemoteRuntime,
         dir: &Path,
         container_id: &str,
         command: &Command,
@@ -196,7 +196,7 @@ impl ProcessHandle {
 }
 
 /// Builds the OCI process spec from the container's own, keeping its user, environment and limits.
-async fn process_spec(cri: &Cri, container_id: &str, command: &Command) -> Result<Any, ExecError> {
+async fn process_spec(cri: &RemoteRuntime, container_id: &str, command: &Command) -> Result<Any, ExecError> {
     let get = GetContainerRequest { id: container_id.to_owned() };
     let response = ContainersClient::new(cri.channel())
         .get(namespaced(get))
@@ -290,7 +290,7 @@ fn text(path: &Path) -> String {
 /// Returns an exec ID that is unique across kubelet restarts.
 fn fresh_id() -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    format!("xebec-{:x}-{:x}", Timestamp::now().as_nanosecond(), NEXT.fetch_add(1, Ordering::Relaxed))
+    format!("xebec-{:x}-{:x}", env::now().as_nanosecond(), NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 #[cfg(test)]

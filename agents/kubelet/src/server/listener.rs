@@ -10,10 +10,10 @@ use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use transport::listener::{self, Connection, ConnectionLimits, Connections, Shutdown};
 use transport::server::HttpServer;
+use transport::sockets::ListenSocket;
 use transport::{Body, Stream, describe};
 
 use crate::config::ServerConfig;
@@ -32,7 +32,7 @@ const AUTHORIZED_MAX: usize = 2 * TUNNELS_MAX;
 
 /// A bound socket with a validated TLS configuration.
 pub(crate) struct Listener {
-    socket: TcpListener,
+    socket: ListenSocket,
     settings: listener::Listener,
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use client::k8s_openapi::api::core::v1::Pod;
+use component_base::env;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -82,7 +83,7 @@ pub(crate) async fn handle(
     query: &Query,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
-    let options = LogOptions::parse(query, Timestamp::now())?;
+    let options = LogOptions::parse(query, env::now())?;
     let name = pod.metadata.name.clone().unwrap_or_default();
     let slot = server.stream_slot(pod)?;
     let observed = observed(server, pod).await?;
@@ -181,7 +182,7 @@ pub(crate) struct Log {
     pub(crate) path: PathBuf,
     /// Container ID. Following stops when the container exits, or at EOF if `cri` is `None`.
     pub(crate) id: String,
-    pub(crate) cri: Option<Cri>,
+    pub(crate) cri: Option<Arc<dyn Cri>>,
 }
 
 impl Log {

@@ -62,7 +62,7 @@ pub(crate) async fn handle(
     let sandbox = seen
         .ready_sandbox()
         .ok_or_else(|| HttpError::internal(format!("pod {name:?} is not running: it has no sandbox")))?;
-    let namespace = server.node.cri.sandbox_network(&sandbox.id).await;
+    let namespace = server.runtime.sandbox_network(&sandbox.id).await;
     let namespace = namespace.map_err(|error| HttpError::internal(error.to_string()))?;
     let target = Arc::new(Target { sandbox: sandbox.id.clone(), namespace });
     let (response, transport) = if channels::wants(&request, UPGRADE_TO) {

@@ -11,6 +11,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::context::NodeContext;
 use crate::pod::identity::runtime_uid;
+use crate::remote_runtime::RemoteRuntime;
 use crate::runtime::observed::{Observed, observe};
 use crate::server::delegation::Delegation;
 use crate::server::response::HttpError;
@@ -23,6 +24,7 @@ pub(crate) struct Server {
     /// The worker's background jobs, for `/healthz`.
     pub(crate) health: Health,
     pub(crate) node: Arc<NodeContext>,
+    pub(crate) runtime: RemoteRuntime,
     pub(crate) delegation: Delegation,
     pub(crate) stats: Arc<Stats>,
     pub(crate) volumes: Arc<VolumeManager>,
@@ -52,7 +54,7 @@ impl Server {
 
 /// Reads a pod's state from the runtime.
 pub(crate) async fn observed(server: &Server, pod: &Pod) -> Result<Observed, HttpError> {
-    observe(&server.node.cri, runtime_uid(pod)).await.map_err(|error| HttpError::internal(error.to_string()))
+    observe(&*server.node.cri, runtime_uid(pod)).await.map_err(|error| HttpError::internal(error.to_string()))
 }
 
 /// Returns the ID of a running container.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Pod, Volume};
 use client::volume_claims::claim_name;
-use component_base::{Backoff, BlockingQueue};
+use component_base::{Backoff, BlockingQueue, env};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -100,7 +100,7 @@ async fn follow(
                     pod: identity.clone(),
                     volume: volume.name.clone(),
                     claim: claim_name(&pod, &volume),
-                    at: Timestamp::now(),
+                    at: env::now(),
                     usage,
                 }));
                 backoff.reset();

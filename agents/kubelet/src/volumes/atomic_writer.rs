@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown, symlink};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::Path;
 
 use jiff::Timestamp;
 
+use crate::host::PodHost;
 use crate::tree::{self, Visit, remove_tree};
 
 const DATA: &str = "..data";
@@ -28,7 +29,13 @@ pub(crate) struct FileContent {
 pub(crate) type Files = BTreeMap<String, FileContent>;
 
 /// Updates `dir` to contain exactly `files`, and returns whether anything changed.
-pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>, now: Timestamp) -> io::Result<bool> {
+pub(crate) fn write(
+    host: &dyn PodHost,
+    dir: &Path,
+    files: &Files,
+    group: Option<u32>,
+    now: Timestamp,
+) -> io::Result<bool> {
     let cleaned = files.iter().map(|(path, content)| Ok((clean(path)?, content.clone())));
     let files = &cleaned.collect::<io::Result<Files>>()?;
     // Distrust the link target: older kubelets allowed containers to write to this directory.
@@ -43,7 +50,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>, now: Timestam
     let name = format!("..{}", now.strftime("%Y_%m_%d_%H_%M_%S.%9f"));
     let fresh = dir.join(&name);
     fs::create_dir(&fresh)?;
-    if let Err(error) = fill(&fresh, files, group) {
+    if let Err(error) = fill(host, &fresh, files, group) {
         // Otherwise every retry on a full disk would leak a directory.
         let _ = remove_tree(&fresh);
         return Err(error);
@@ -71,10 +78,10 @@ fn clean(path: &str) -> io::Result<String> {
     Ok(parts.join("/"))
 }
 
-fn fill(dir: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
+fn fill(host: &dyn PodHost, dir: &Path, files: &Files, group: Option<u32>) -> io::Result<()> {
     fs::set_permissions(dir, Permissions::from_mode(if group.is_some() { 0o2755 } else { 0o755 }))?;
     for (path, content) in files {
-        write_file(&dir.join(path), content, group)?;
+        write_file(host, &dir.join(path), content, group)?;
     }
     Ok(())
 }
@@ -92,14 +99,14 @@ fn is_same(data: &Path, files: &Files) -> bool {
             .all(|(path, content)| fs::read(data.join(path)).is_ok_and(|bytes| bytes == content.bytes))
 }
 
-fn write_file(path: &Path, content: &FileContent, group: Option<u32>) -> io::Result<()> {
+fn write_file(host: &dyn PodHost, path: &Path, content: &FileContent, group: Option<u32>) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
     let mut file = OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)?;
     file.write_all(&content.bytes)?;
     if content.user.is_some() || group.is_some() {
-        chown(path, content.user, group)?;
+        host.set_owner(path, content.user, group)?;
     }
     // With fsGroup, files are always readable by owner and group.
     let mode = if group.is_some() { content.mode | 0o440 } else { content.mode };
@@ -127,6 +134,7 @@ fn link_visible(dir: &Path, files: &Files) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::linux::Linux;
 
     fn files(list: &[(&str, &str)]) -> Files {
         let content = |text: &str| FileContent { bytes: text.into(), mode: 0o644, user: None };
@@ -138,16 +146,16 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let at = |second| Timestamp::from_second(second).expect("valid timestamp");
         let path = dir.path();
-        assert!(write(path, &files(&[("./a", "1"), ("d//b", "2")]), None, at(1))?);
-        assert!(!write(path, &files(&[("a", "1"), ("d/b", "2")]), None, at(2))?, "nothing changed");
+        assert!(write(&Linux, path, &files(&[("./a", "1"), ("d//b", "2")]), None, at(1))?);
+        assert!(!write(&Linux, path, &files(&[("a", "1"), ("d/b", "2")]), None, at(2))?, "nothing changed");
         assert_eq!(fs::read_to_string(path.join("d/b"))?, "2");
         let data = fs::read_link(path.join(DATA))?;
-        assert!(write(path, &files(&[("a", "3")]), None, at(3))?);
+        assert!(write(&Linux, path, &files(&[("a", "3")]), None, at(3))?);
         assert_eq!(fs::read_to_string(path.join("a"))?, "3");
         assert!(!path.join("d").exists());
         assert!(!path.join(data).exists(), "the old version is removed");
         for outside in ["../a", "d/../../a", "/a", "./..data", "."] {
-            assert!(write(path, &files(&[(outside, "3")]), None, at(4)).is_err(), "{outside}");
+            assert!(write(&Linux, path, &files(&[(outside, "3")]), None, at(4)).is_err(), "{outside}");
         }
         Ok(())
     }
@@ -158,15 +166,15 @@ mod tests {
         let (path, now) = (dir.path(), Timestamp::UNIX_EPOCH);
         // Simulate the directory created for a subPath that matches no key.
         fs::create_dir(path.join("part"))?;
-        assert!(write(path, &files(&[("a", "1")]), None, now)?);
+        assert!(write(&Linux, path, &files(&[("a", "1")]), None, now)?);
         fs::remove_file(path.join("a"))?;
-        assert!(!write(path, &files(&[("a", "1")]), None, now)?);
+        assert!(!write(&Linux, path, &files(&[("a", "1")]), None, now)?);
         assert_eq!(fs::read_to_string(path.join("a"))?, "1");
         // `b` cannot be both a file and a directory. The failed write must leave nothing behind.
         let count = || fs::read_dir(path).map(Iterator::count);
         let before = count()?;
         let later = Timestamp::from_second(1).expect("valid timestamp");
-        assert!(write(path, &files(&[("b", "1"), ("b/c", "2")]), None, later).is_err());
+        assert!(write(&Linux, path, &files(&[("b", "1"), ("b/c", "2")]), None, later).is_err());
         assert_eq!(count()?, before);
         Ok(())
     }
@@ -177,7 +185,7 @@ mod tests {
         fs::write(elsewhere.path().join("kept"), "1")?;
         let dir = tempfile::tempdir()?;
         symlink(elsewhere.path(), dir.path().join(DATA))?;
-        assert!(write(dir.path(), &files(&[("a", "2")]), None, Timestamp::UNIX_EPOCH)?);
+        assert!(write(&Linux, dir.path(), &files(&[("a", "2")]), None, Timestamp::UNIX_EPOCH)?);
         assert_eq!(fs::read_to_string(dir.path().join("a"))?, "2");
         assert!(elsewhere.path().join("kept").exists());
         Ok(())

@@ -2,12 +2,13 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use client::k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use nix::mount::{MsFlags, mount};
 
+use crate::host::PodHost;
 use crate::pod::resources::value;
 use crate::qos::pod_limits;
 
@@ -20,6 +21,7 @@ pub(super) fn memory_limit(pod: &Pod, allocatable_bytes: i128) -> i128 {
 
 /// Creates the volume unless it exists, so that changes made by containers survive sandbox recreation.
 pub(super) fn make(
+    host: &dyn PodHost,
     dir: &Path,
     source: &EmptyDirVolumeSource,
     group: Option<u32>,
@@ -34,13 +36,13 @@ pub(super) fn make(
     if in_memory {
         let own = source.size_limit.as_ref().and_then(|limit| value(&limit.0)).filter(|limit| *limit > 0);
         let limit = own.map_or(memory_limit, |own| own.min(memory_limit));
-        mount_memory(dir, Some(limit).filter(|limit| *limit > 0))?;
+        host.mount_memory(dir, Some(limit).filter(|limit| *limit > 0))?;
     }
-    open_up(dir, group)
+    open_up(host, dir, group)
 }
 
 /// Gives the root of a volume to all users, and new files in it to `group`.
-pub(super) fn open_up(dir: &Path, group: Option<u32>) -> io::Result<()> {
+pub(super) fn open_up(host: &dyn PodHost, dir: &Path, group: Option<u32>) -> io::Result<()> {
     let current = fs::metadata(dir)?.mode() & 0o7777;
     // As upstream, keep the sticky bit that tmpfs has by default.
     let access = current | if group.is_some() { 0o2777 } else { 0o777 };
@@ -48,12 +50,12 @@ pub(super) fn open_up(dir: &Path, group: Option<u32>) -> io::Result<()> {
     if access == current {
         return Ok(());
     }
-    chown(dir, None, group)?;
+    host.set_owner(dir, None, group)?;
     fs::set_permissions(dir, Permissions::from_mode(access))
 }
 
 /// Mounts a tmpfs on `dir` unless it is already a mount point.
-pub(super) fn mount_memory(dir: &Path, limit_bytes: Option<i128>) -> io::Result<()> {
+pub(crate) fn mount_memory(dir: &Path, limit_bytes: Option<i128>) -> io::Result<()> {
     if is_mounted(dir)? {
         return Ok(());
     }
@@ -81,6 +83,7 @@ fn can_avoid_swap() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::linux::Linux;
 
     #[test]
     fn existing_volume_keeps_its_permissions() -> io::Result<()> {
@@ -88,11 +91,11 @@ mod tests {
         let dir = root.path().join("volume");
         let access = || fs::metadata(&dir).map(|found| found.permissions().mode() & 0o7777);
         let source = EmptyDirVolumeSource::default();
-        make(&dir, &source, None, 0)?;
+        make(&Linux, &dir, &source, None, 0)?;
         assert_eq!(access()?, 0o777);
         // Databases commonly restrict their data directory like this.
         fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
-        make(&dir, &source, None, 0)?;
+        make(&Linux, &dir, &source, None, 0)?;
         assert_eq!(access()?, 0o700);
         Ok(())
     }

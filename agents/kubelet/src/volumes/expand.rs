@@ -9,6 +9,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Patch, PatchParams};
 use client::kube::{self, Api, Client, ResourceExt};
 use client::quantity;
+use component_base::env;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -59,7 +60,7 @@ pub(super) async fn report(
     size: &Quantity,
     failure: Option<Failure>,
 ) -> Result<(), kube::Error> {
-    let patch = Patch::Merge(status_patch(claim, size, failure, Timestamp::now()));
+    let patch = Patch::Merge(status_patch(claim, size, failure, env::now()));
     let claims =
         Api::<PersistentVolumeClaim>::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
     claims.patch_status(&claim.name_any(), &PatchParams::default(), &patch).await.map(drop)

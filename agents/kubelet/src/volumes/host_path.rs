@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use client::k8s_openapi::api::core::v1::HostPathVolumeSource;
 
+use crate::host::PodHost;
 use crate::volumes::error::SetUpError;
 
 /// Mode of a directory created for a `DirectoryOrCreate` hostPath.
@@ -23,8 +24,12 @@ pub(crate) fn relocate(path: &Path, root_dir: &Path) -> PathBuf {
 }
 
 /// Validates a hostPath against its type, creating it first for the `OrCreate` types.
-pub(crate) fn host_path(source: &HostPathVolumeSource, dir_mode: u32) -> Result<PathBuf, SetUpError> {
-    let path = PathBuf::from(&source.path);
+pub(crate) fn host_path(
+    host: &dyn PodHost,
+    source: &HostPathVolumeSource,
+    dir_mode: u32,
+) -> Result<PathBuf, SetUpError> {
+    let path = host.locate(source.path.as_ref());
     let invalid = |expected| Err(SetUpError::HostPathType { path: source.path.clone(), expected });
     let kind = source.type_.as_deref().unwrap_or_default();
     let failed = |error| SetUpError::HostPath { path: source.path.clone(), source: error };

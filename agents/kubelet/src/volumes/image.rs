@@ -12,8 +12,9 @@ use nix::mount::{MsFlags, mount};
 
 use crate::config::Containerd;
 use crate::context::NodeContext;
-use crate::cri::{CriError, namespaced};
+use crate::cri::CriError;
 use crate::mounts::is_mounted;
+use crate::remote_runtime::{RemoteRuntime, namespaced};
 use crate::volumes::error::SetUpError;
 
 /// Snapshotter assumed for an externally managed containerd.
@@ -21,10 +22,11 @@ const DEFAULT_SNAPSHOTTER: &str = "overlayfs";
 
 /// Mounts the layers of a local image on `dir`, unless it is already a mount point.
 pub(crate) async fn mount_image(node: &NodeContext, image: &str, dir: &Path) -> Result<(), SetUpError> {
+    let runtime = RemoteRuntime::of(&*node.cri)?;
     if is_mounted(dir)? {
         return Ok(());
     }
-    let chain = node.cri.image_chain(image).await?;
+    let chain = runtime.image_chain(image).await?;
     let parent = chain.ok_or_else(|| SetUpError::NoChain(image.to_owned()))?;
     let snapshotter = match &node.config.containerd {
         Containerd::Managed(managed) => managed.snapshotter.clone(),
@@ -32,7 +34,7 @@ pub(crate) async fn mount_image(node: &NodeContext, image: &str, dir: &Path) -> 
     };
     // The key is unique per pod and volume, and a pod's containers start sequentially.
     let key = format!("xebec-image-volume-{}", dir.display());
-    let mut snapshots = SnapshotsClient::new(node.cri.channel());
+    let mut snapshots = SnapshotsClient::new(runtime.channel());
     let remove = RemoveSnapshotRequest { snapshotter: snapshotter.clone(), key: key.clone() };
     // Remove a stale view left by a kubelet that was killed at this point.
     let _ = snapshots.remove(namespaced(remove.clone())).await;
@@ -42,7 +44,7 @@ pub(crate) async fn mount_image(node: &NodeContext, image: &str, dir: &Path) -> 
     if viewed.as_ref().is_err_and(CriError::is_not_found) {
         let was_pulled = node.cri.image(image).await?.is_some_and(|found| !found.repo_digests.is_empty());
         if was_pulled {
-            node.cri.remove_image(image).await?;
+            runtime.remove_image(image).await?;
         }
     }
     let viewed = viewed?.into_inner();

@@ -32,7 +32,7 @@ pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
         let me = nodes.get(&key);
         let listed: Vec<String> = me.iter().flat_map(|me| dirs_to_remove(me)).map(str::to_owned).collect();
         if let Some(me) = me.filter(|_| !listed.is_empty()) {
-            let root = node.config.local_path_dir();
+            let root = node.host.locate(&node.config.local_path_dir);
             let requested = listed.clone();
             let removing = tokio::task::spawn_blocking(move || remove_all(&root, listed)).await;
             // After a panic, keep every entry for the next attempt.

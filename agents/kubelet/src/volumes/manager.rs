@@ -22,6 +22,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use crate::config::DEVICE_PLUGINS_DIR;
+use crate::host::PodHost;
 use crate::mounts;
 use crate::plugins::watcher::REGISTRY_DIR;
 use crate::pod::budget::Budget;
@@ -87,6 +88,7 @@ pub(crate) enum Meter {
 /// Sets up, refreshes and tears down volumes.
 pub(crate) struct VolumeManager {
     root_dir: PathBuf,
+    host: Arc<dyn PodHost>,
     tokens: TokenManager,
     certificates: PodCertificates,
     /// Watches ClusterTrustBundles once a pod needs them.
@@ -120,6 +122,7 @@ pub(crate) struct VolumeContext<'a> {
 impl VolumeManager {
     pub(crate) fn new(
         root_dir: &Path,
+        host: Arc<dyn PodHost>,
         client: Client,
         csi: Arc<CsiVolumes>,
         token_key: tokio::sync::watch::Receiver<Option<String>>,
@@ -127,6 +130,7 @@ impl VolumeManager {
         let tokens = TokenManager::new(client.clone(), token_key);
         VolumeManager {
             root_dir: root_dir.to_owned(),
+            host,
             tokens,
             certificates: PodCertificates::new(client.clone()),
             informers: Informers::new(client.clone()),
@@ -240,7 +244,7 @@ impl VolumeManager {
                 (None, host_path) => VolumeLocation {
                     path: host_path.as_ref().map_or_else(
                         || self.dir(pod, volume),
-                        |source| relocate(source.path.as_ref(), &self.root_dir),
+                        |source| self.host.locate(&relocate(source.path.as_ref(), &self.root_dir)),
                     ),
                     // API-backed volumes are always read-only, or a container could redirect refreshes with symlinks.
                     read_only: volume.image.is_some() || has_content(volume),
@@ -277,8 +281,13 @@ impl VolumeManager {
         let mut read_only =
             volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
         let (path, is_device) = match backing {
+            Backing::Local(_) | Backing::Device(_) | Backing::Nfs(_) if !self.host.has_disks_and_nfs() => {
+                return Err(failed(SetUpError::Unsupported("local, block and NFS volumes are")));
+            }
             // As upstream, fsGroup is not applied to a hostPath, which pods with different groups may share.
-            Backing::HostPath(source, dir_mode) => (host_path(&source, dir_mode).map_err(failed)?, false),
+            Backing::HostPath(source, dir_mode) => {
+                (host_path(&*self.host, &source, dir_mode).map_err(failed)?, false)
+            }
             Backing::Local(local) => {
                 let mut path = local.path.clone();
                 if is_block_device(&path) {
@@ -380,7 +389,7 @@ impl VolumeManager {
 
     /// Removes the directory of a pod whose volumes have been [released](Self::release).
     pub(crate) async fn remove_pod_dir(&self, uid: &str) -> io::Result<()> {
-        unmount_and_remove(self.pod_dir(uid)).await
+        self.unmount_and_remove(self.pod_dir(uid)).await
     }
 
     /// Removes a pod's volumes but keeps its other files, such as termination messages.
@@ -397,7 +406,12 @@ impl VolumeManager {
         })
         .await?;
         self.csi.tear_down(uid).await.map_err(io::Error::other)?;
-        unmount_and_remove(self.pod_dir(uid).join("volumes")).await
+        self.unmount_and_remove(self.pod_dir(uid).join("volumes")).await
+    }
+
+    async fn unmount_and_remove(&self, dir: PathBuf) -> io::Result<()> {
+        let host = self.host.clone();
+        blocking(move || host.unmount_and_remove(&dir)).await
     }
 
     /// Returns the bind mount target for the subPath of a container's volume mount at index `mount`.
@@ -442,7 +456,7 @@ impl VolumeManager {
         tokio::task::yield_now().await;
         if let Some(source) = &volume.host_path {
             let path = relocate(source.path.as_ref(), &self.root_dir).display().to_string();
-            return host_path(&HostPathVolumeSource { path, ..source.clone() }, DIR_MODE);
+            return host_path(&*self.host, &HostPathVolumeSource { path, ..source.clone() }, DIR_MODE);
         }
         let dir = self.dir(content.pod, volume);
         let group = fs_group(content.pod);
@@ -451,6 +465,7 @@ impl VolumeManager {
                 return Err(SetUpError::Unsupported("huge page volumes are"));
             }
             empty_dir::make(
+                &*self.host,
                 &dir,
                 source,
                 group,
@@ -461,13 +476,11 @@ impl VolumeManager {
         let in_memory = self.collect(files, content, volume).await?;
         fs::create_dir_all(&dir)?;
         if in_memory {
-            empty_dir::mount_memory(
-                &dir,
-                Some(empty_dir::memory_limit(content.pod, content.node.memory_bytes)),
-            )?;
+            self.host
+                .mount_memory(&dir, Some(empty_dir::memory_limit(content.pod, content.node.memory_bytes)))?;
         }
-        empty_dir::open_up(&dir, group)?;
-        atomic_writer::write(&dir, &files.files, group, content.now)?;
+        empty_dir::open_up(&*self.host, &dir, group)?;
+        atomic_writer::write(&*self.host, &dir, &files.files, group, content.now)?;
         Ok(dir)
     }
 
@@ -566,11 +579,6 @@ fn credential_file(pod: &Pod, text: String, mode: u32) -> FileContent {
     let user = sole_user(pod);
     let mode = if user.is_some() || fs_group(pod).is_some() { 0o600 } else { mode };
     FileContent { bytes: text.into_bytes(), mode, user }
-}
-
-/// Unmounts everything below a directory, then removes it.
-async fn unmount_and_remove(dir: PathBuf) -> io::Result<()> {
-    blocking(move || mounts::unmount_and_remove(&dir)).await
 }
 
 /// Runs work whose duration depends on a volume's contents, so that it cannot delay the node's heartbeat.
@@ -759,6 +767,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::linux::Linux;
 
     #[test]
     fn pods_directory_is_not_world_readable() -> io::Result<()> {
@@ -810,7 +819,9 @@ mod tests {
                 client::event_queue::channel(client::Recorder::new(client.clone(), "kubelet", "node"));
             let csi = Arc::new(CsiVolumes::load(root.path(), "node", client.clone(), events));
             let token_key = tokio::sync::watch::channel(None).1;
-            let made = VolumeManager::new(root.path(), client.clone(), csi, token_key).set_up(&content).await;
+            let made = VolumeManager::new(root.path(), Arc::new(Linux), client.clone(), csi, token_key)
+                .set_up(&content)
+                .await;
             assert!(made.is_err_and(|error| error.to_string().contains(expected)), "{expected}");
         }
         Ok(())

@@ -14,9 +14,8 @@ use client::kube::api::{Patch, PatchParams};
 use client::kube::{Api, Client, ResourceExt};
 use client::volume_claims::{attachment_name, requested, unique_volume_name, volumes_in_use};
 use client::{EventQueue, Informer, ObjectKey, path_segment};
-use component_base::{Backoff, Task};
+use component_base::{Backoff, Task, env};
 use futures::future::join_all;
-use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -548,7 +547,7 @@ impl CsiVolumes {
         for wanted in declared.token_requests.iter().flatten() {
             let (identity, seconds) = (PodIdentity::of(pod), wanted.expiration_seconds.unwrap_or(3600));
             let token = tokens
-                .get(&identity, service_account(pod), Some(&wanted.audience), seconds, Timestamp::now())
+                .get(&identity, service_account(pod), Some(&wanted.audience), seconds, env::now())
                 .await?;
             issued.insert(
                 &wanted.audience,
