@@ -100,6 +100,16 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns whether the command needs the programs in a container: their streams, files, ports or resource usage.
+    pub fn needs_containers(&self) -> bool {
+        use Command::{Attach, Cp, Exec, Logs, PortForward, Run, Top};
+        match self {
+            Attach(_) | Cp(_) | Exec(_) | Logs(_) | PortForward(_) | Top(_) => true,
+            Run(command) => command.attaches(),
+            _ => false,
+        }
+    }
+
     /// Runs the command, reports any error, and returns the exit code.
     pub fn run(&self) -> ExitCode {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -116,7 +126,7 @@ impl Command {
         })
     }
 
-    async fn dispatch(&self) -> Result<ExitCode> {
+    pub(crate) async fn dispatch(&self) -> Result<ExitCode> {
         match self {
             Command::Get(command) => return command.run().await,
             Command::Describe(command) => return command.run().await,

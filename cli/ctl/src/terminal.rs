@@ -4,6 +4,7 @@
 //! (CVE-2021-25743). kubectl escapes two characters in tables and descriptions; here every function escapes all
 //! control characters unless its documentation says otherwise.
 
+use std::cell::RefCell;
 use std::fmt::{self, Display};
 use std::io::{IsTerminal, Write, stderr, stdin, stdout};
 
@@ -20,8 +21,39 @@ pub enum Color {
     Cyan = 36,
 }
 
+/// Buffers that take the place of the standard streams.
+#[derive(Default)]
+pub(crate) struct Streams {
+    input: String,
+    pub(crate) output: Vec<u8>,
+    pub(crate) errors: String,
+}
+
+tokio::task_local! {
+    static REDIRECTED: RefCell<Streams>;
+}
+
+/// Runs `work` with buffers in place of the standard streams.
+pub(crate) async fn redirect<T>(input: String, work: impl Future<Output = T>) -> (T, Streams) {
+    let streams = RefCell::new(Streams { input, ..Streams::default() });
+    REDIRECTED.scope(streams, async { (work.await, REDIRECTED.with(RefCell::take)) }).await
+}
+
+/// Returns whether a standard stream is a terminal, and not redirected.
+pub(crate) fn is_terminal(stream: &impl IsTerminal) -> bool {
+    REDIRECTED.try_with(|_| ()).is_err() && stream.is_terminal()
+}
+
+/// Reads standard input to its end.
+pub(crate) fn read_input() -> std::io::Result<String> {
+    match REDIRECTED.try_with(|streams| std::mem::take(&mut streams.borrow_mut().input)) {
+        Ok(input) => Ok(input),
+        Err(_) => std::io::read_to_string(stdin()),
+    }
+}
+
 fn takes_color(stream: &impl IsTerminal) -> bool {
-    stream.is_terminal()
+    is_terminal(stream)
         && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
         && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
@@ -145,11 +177,14 @@ pub fn line(text: impl Display) -> Result<()> {
 
 /// Writes a value that a script may need byte for byte. It is escaped only if standard output is a terminal.
 pub fn write_value(bytes: &[u8]) -> Result<()> {
-    if stdout().is_terminal() { write(String::from_utf8_lossy(bytes)) } else { write_stream(bytes) }
+    if is_terminal(&stdout()) { write(String::from_utf8_lossy(bytes)) } else { write_stream(bytes) }
 }
 
 /// Writes a container's output without escaping it.
 pub(crate) fn write_stream(bytes: &[u8]) -> Result<()> {
+    if REDIRECTED.try_with(|streams| streams.borrow_mut().output.extend_from_slice(bytes)).is_ok() {
+        return Ok(());
+    }
     let mut out = stdout().lock();
     out.write_all(bytes)?;
     Ok(out.flush()?)
@@ -157,6 +192,9 @@ pub(crate) fn write_stream(bytes: &[u8]) -> Result<()> {
 
 /// Writes a line to standard error.
 pub fn notice(color: Option<Color>, text: &str) {
+    if REDIRECTED.try_with(|streams| streams.borrow_mut().errors += &(escape(text) + "\n")).is_ok() {
+        return;
+    }
     // There is nowhere to report a failure.
     let _ = writeln!(stderr(), "{}", styled(color, text, &stderr()));
 }
@@ -168,7 +206,7 @@ pub(crate) fn warn(text: &str) {
 
 /// Asks a yes-or-no question. Returns `None` if there is no terminal to ask on.
 pub(crate) fn confirm(question: &str) -> Result<Option<bool>> {
-    if !stdin().is_terminal() {
+    if !is_terminal(&stdin()) {
         return Ok(None);
     }
     write!(stderr(), "{} (y/N): ", escape(question))?;

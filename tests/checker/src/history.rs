@@ -91,6 +91,9 @@ pub struct History {
     /// How often the run reached each state that its faults aim at. It is shown in reports and not checked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub coverage: BTreeMap<String, u64>,
+    /// Sentences on what the run does not show, such as what was simulated. They are shown in reports and not checked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub caveats: Vec<String>,
 }
 
 /// The state that a [`Subject`] has from some time on.

@@ -72,7 +72,7 @@ impl Api {
     }
 
     /// Repeats an idempotent write until it has taken effect. Like [`Api::get_text`], it is for set-up only.
-    pub(crate) async fn write(&self, method: Method, path: &str, body: &Value) -> Result<()> {
+    pub async fn write(&self, method: Method, path: &str, body: &Value) -> Result<()> {
         let started = std::time::Instant::now();
         loop {
             match self.request(method.clone(), path, Some(body), Duration::from_secs(5)).await {

@@ -14,10 +14,11 @@ use http::Method;
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use testbed::hosts::name;
 
 use crate::api::{CONFIG_MAPS, config_map};
-use crate::hosts::{Hosts, VIRTUAL_IP, address, name};
 use crate::options::Options;
+use crate::place::{Hosts, Place};
 use crate::recorder::{Recorder, member_id, wait_until};
 
 const WAIT: Duration = Duration::from_secs(60);
@@ -31,32 +32,31 @@ const DISCARDED: &str = "discarded";
 const RESTORED: &str = "restored";
 
 struct Drill<'a> {
-    hosts: Hosts,
+    hosts: Box<dyn Hosts>,
     count: usize,
     recorder: &'a Recorder,
     options: &'a Options,
     elements: AtomicU64,
 }
 
-pub(crate) async fn run(options: &Options, recorder: &Recorder) -> Result<()> {
-    let count = usize::from(options.drill.spec.topology.masters);
+pub(crate) async fn run(place: &dyn Place, options: &Options, recorder: &Recorder) -> Result<()> {
+    let count = options.drill.masters();
     recorder.history().members = (1..).zip((0..count).map(name)).collect();
-    let hosts = Hosts::new(&options.binary, count).await?;
+    recorder.phase_or_step(format!("Start {count} masters, each on a host of its own"), options.step).await;
+    let hosts = place.start_hosts(options).await?;
     let mut drill = Drill { hosts, count, recorder, options, elements: AtomicU64::new(0) };
     let restored = StdRng::seed_from_u64(options.seed).random_range(0..count);
     let former: Vec<usize> = (0..count).filter(|host| *host != restored).collect();
 
-    drill.phase(format!("Start {count} masters, each on a host of its own")).await;
-    drill.create_cluster().await?;
+    drill.await_cluster().await?;
     drill.phase(format!("Take a backup, stop all masters, and restore it on {}", name(restored))).await;
-    let file = drill.hosts.path("backup").display().to_string();
-    drill.hosts.xebec(restored, &["snapshot", "save", &file]).await?;
+    drill.hosts.save_backup(restored).await?;
     drill.stop_all(Signal::SIGTERM).await?;
-    drill.hosts.xebec(restored, &["snapshot", "restore", &file]).await?;
+    drill.hosts.restore_backup(restored).await?;
 
     drill.phase(format!("Start all masters while {} is unplugged", name(restored))).await;
     drill.hosts.set_connected(restored, false).await?;
-    (0..count).try_for_each(|host| drill.hosts.start(host, &[]))?;
+    (0..count).try_for_each(|host| drill.hosts.start(host))?;
     drill.wait_for_write(former[0], DISCARDED).await?;
     recorder.step(
         "the former masters have not heard of the restore, and serve",
@@ -73,21 +73,17 @@ pub(crate) async fn run(options: &Options, recorder: &Recorder) -> Result<()> {
     drill.phase(format!("Plug {} in", name(restored))).await;
     drill.hosts.set_connected(restored, true).await?;
     let mut holders = drill.observe(restored).await?;
-    recorder.note(drill.hosts.last_words(former[0]));
-    let status = drill.hosts.run(former[0], &["status"]).await?;
-    let reported = match status.status.success() {
-        true => Verdict::violation(
-            "`xebec status` succeeds on a former master",
-            String::from_utf8_lossy(&status.stdout),
-        ),
-        false => Verdict::Pass,
+    recorder.note(drill.hosts.last_words(former[0]).await);
+    let reported = match drill.hosts.status(former[0]).await? {
+        (true, output) => Verdict::violation("`xebec status` succeeds on a former master", output),
+        (false, _) => Verdict::Pass,
     };
-    recorder.finding("a former master is not reported as healthy", status.status.to_string(), reported);
+    recorder.finding("a former master is not reported as healthy", "1 status", reported);
 
     drill.phase("Kill all masters, and start them again without a network between the two sides").await;
     drill.stop_all(Signal::SIGKILL).await?;
     drill.hosts.set_connected(restored, false).await?;
-    (0..count).try_for_each(|host| drill.hosts.start(host, &[]))?;
+    (0..count).try_for_each(|host| drill.hosts.start(host))?;
     holders.extend(drill.observe(restored).await?);
     let single = match holders.iter().find(|holder| **holder != restored) {
         Some(holder) => {
@@ -105,13 +101,8 @@ impl Drill<'_> {
         self.recorder.phase_or_step(text, self.options.step).await;
     }
 
-    async fn create_cluster(&mut self) -> Result<()> {
-        self.hosts.start(0, &["--new-cluster", "--vip", &VIRTUAL_IP.to_string()])?;
-        self.wait_for_write(0, BACKED_UP).await?;
-        let server = format!("https://{}:6443", address(0));
-        for host in 1..self.count {
-            let token = self.hosts.xebec(0, &["token", "create", "--master"]).await?;
-            self.hosts.start(host, &["--server", &server, "--token", token.trim()])?;
+    async fn await_cluster(&self) -> Result<()> {
+        for host in 0..self.count {
             self.wait_for_write(host, BACKED_UP).await?;
         }
         // Every master must know that all of them vote.
@@ -159,7 +150,7 @@ impl Drill<'_> {
 
     async fn wait_for_write(&self, host: usize, set: &str) -> Result<()> {
         let is_written = wait_until(WAIT, async || self.add(host, set).await).await;
-        ensure!(is_written, "{} does not serve: {}", name(host), self.hosts.last_words(host));
+        ensure!(is_written, "{} does not serve: {}", name(host), self.hosts.last_words(host).await);
         Ok(())
     }
 

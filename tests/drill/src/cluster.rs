@@ -1,110 +1,37 @@
 //! The cluster under test: a temporary one, or the user's own.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use client::ClientTls;
+use client::{ClientTls, Trust};
 use futures::future::{join_all, select_ok};
 use http::Method;
-use nix::sys::signal::Signal;
-use nix::unistd::Pid;
 use parking_lot::Mutex;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair,
     PKCS_ECDSA_P256_SHA256,
 };
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
+use testbed::peer_links::PeerLinks;
 
 use crate::api::{Api, CONFIG_MAPS, LABEL, converged, holder};
-use crate::file::FaultKind;
-use crate::images;
 use crate::live::{self, Action, Master};
-use crate::local_cluster::LocalCluster;
-use crate::nemesis::process::{self, Clocks};
-use crate::nemesis::{Link, Nemesis, RESTART_WAIT, Target, separate};
-use crate::options::Options;
-use crate::peer_links::PeerLinks;
-use crate::workload::Client;
+use crate::nemesis::{Link, RESTART_WAIT, Target, separate};
+use crate::place::{Nodes, Processes, Signal};
 
 /// An identity whose writes must carry a fence.
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 const ACTION_WAIT: Duration = Duration::from_secs(10);
 const HOLDER_WAIT: Duration = Duration::from_secs(30);
 
-/// A cluster that exists for one drill. Torn down on drop.
-pub(crate) struct Temporary {
-    binary: PathBuf,
-    clocks: Option<Clocks>,
-    /// The proxy between the masters and its tasks, if a fault of the drill needs it.
-    proxy: Option<(PeerLinks, JoinSet<()>)>,
-    pub(crate) parent: tempfile::TempDir,
-}
-
-impl Temporary {
-    /// Runs a command of the binary under test on this cluster.
-    pub(crate) async fn xebec(&self, args: &[&str]) -> Result<()> {
-        let output = tokio::process::Command::from(self.command(args)).kill_on_drop(true).output().await;
-        let output = output.with_context(|| format!("failed to start {}", self.binary.display()))?;
-        let text = || String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
-        ensure!(output.status.success(), "xebec {} failed: {}", args[0], text());
-        Ok(())
-    }
-
-    pub(crate) fn client(&self) -> Client {
-        Client { binary: self.binary.clone(), kubeconfig: self.dir().join("admin.kubeconfig") }
-    }
-
-    /// Creates the directory that stands in for shared storage. Pods of any user can write to it, but the host's other
-    /// users cannot reach it.
-    pub(crate) fn shared_dir(&self) -> Result<PathBuf> {
-        let private = self.parent.path().join("storage");
-        let shared = private.join("shared");
-        fs::create_dir_all(&shared)?;
-        fs::set_permissions(&private, Permissions::from_mode(0o700))?;
-        fs::set_permissions(&shared, Permissions::from_mode(0o777))?;
-        Ok(shared)
-    }
-
-    fn dir(&self) -> PathBuf {
-        self.parent.path().join("cluster")
-    }
-
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.binary);
-        command.args(args).arg("--dir").arg(self.dir()).stdin(Stdio::null());
-        if let Some(clocks) = &self.clocks {
-            clocks.preload(&mut command);
-        }
-        command
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        if self.dir().exists() {
-            // `Drop` cannot report an error; a later `xebec down` cleans up any leftovers.
-            let _ = self.command(&["down", "--purge"]).output();
-        }
-    }
-}
-
-/// What faults have done to a local cluster.
+/// What faults have done to a cluster.
 #[derive(Default)]
 struct Damage {
-    /// The locks that keep stopped nodes down.
-    holds: BTreeMap<usize, File>,
     impaired: Vec<usize>,
     blocked: Vec<Link>,
-    /// The time after which the kernel ends a partition.
-    partition_limit: Option<Duration>,
 }
 
 /// A cluster with a client for each master.
@@ -112,69 +39,39 @@ pub(crate) struct Cluster {
     names: Vec<String>,
     pub(crate) apis: Vec<Arc<Api>>,
     /// `None` for the user's own cluster.
-    local: Option<LocalCluster>,
-    /// Dropped before `temporary`, whose supervisor would wait for the held nodes.
+    nodes: Option<Rc<dyn Nodes>>,
     damage: Mutex<Damage>,
-    pub(crate) temporary: Option<Temporary>,
+}
+
+/// Returns the administrator's credentials.
+pub(crate) fn admin_tls(nodes: &dyn Nodes) -> Result<ClientTls> {
+    Ok(ClientTls {
+        trust: Trust::Ca(nodes.pem("ca.crt")?),
+        identity: Some((nodes.pem("admin.crt")?, nodes.pem("admin.key")?)),
+    })
 }
 
 impl Cluster {
-    /// Starts masters and workers, each in its own network namespace.
-    pub(crate) async fn up(options: &Options) -> Result<Cluster> {
-        let parent = tempfile::Builder::new().prefix("xebec-drill-").tempdir()?;
-        let spec = &options.drill.spec;
-        let shifts_clocks =
-            spec.faults().any(|fault| spec.kinds(fault).contains(&FaultKind::Store(Nemesis::Clock)));
-        let clocks = shifts_clocks.then(|| Clocks::build(parent.path())).transpose()?;
-        let mut temporary = Temporary { binary: options.binary.clone(), clocks, proxy: None, parent };
-        images::provide(&options.drill, &temporary.dir())?;
-        let masters = format!("--masters={}", spec.topology.masters);
-        let workers = format!("--workers={}", spec.topology.workers);
-        let grace = spec.topology.node_monitor_grace_period;
-        let grace = grace.map(|time| format!("--node-monitor-grace-period={}ms", time.0.as_millis()));
-        let mut args = vec!["up", &masters, &workers, "--isolate-masters", "--detach"];
-        args.extend(grace.as_deref());
-        temporary.xebec(&args).await?;
-        let cluster = Cluster::open(LocalCluster::open(&temporary.dir())?).await?;
-        let mut kinds = spec.faults().flat_map(|fault| spec.kinds(fault));
-        if kinds.any(|kind| matches!(kind, FaultKind::Store(nemesis) if nemesis.stalls_links())) {
-            let links = PeerLinks::default();
-            let tasks = cluster.local()?.redirect_peers(&links).await?;
-            temporary.proxy = Some((links, tasks));
-            ensure!(
-                cluster.recover(RESTART_WAIT).await?,
-                "the masters do not serve through the drill's proxy"
-            );
+    /// Connects to the masters among `nodes`.
+    pub(crate) async fn open(nodes: Rc<dyn Nodes>) -> Result<Cluster> {
+        let mut apis = Vec::new();
+        for url in nodes.urls()? {
+            apis.push(Arc::new(Api::connect(&url, &admin_tls(&*nodes)?).await?));
         }
-        Ok(Cluster { temporary: Some(temporary), ..cluster })
-    }
-
-    /// Connects to a running `xebec up` cluster.
-    pub(crate) async fn open(local: LocalCluster) -> Result<Cluster> {
-        let (mut names, mut apis) = (Vec::new(), Vec::new());
-        for master in 0..local.masters {
-            names.push(local.nodes[master].name.clone());
-            apis.push(Arc::new(Api::connect(&local.url(master)?, &local.tls()?).await?));
-        }
-        Ok(Cluster { names, apis, local: Some(local), damage: Mutex::default(), temporary: None })
+        let names = nodes.names()[..apis.len()].to_vec();
+        Ok(Cluster { names, apis, nodes: Some(nodes), damage: Mutex::default() })
     }
 
     /// Connects to the user's own cluster.
     pub(crate) fn live(masters: &[Master]) -> Result<Cluster> {
         let apis = masters.iter().map(|master| Api::with_config(master.config.clone()).map(Arc::new));
         let names = masters.iter().map(|master| master.name.clone()).collect();
-        Ok(Cluster {
-            names,
-            apis: apis.collect::<Result<_>>()?,
-            local: None,
-            damage: Mutex::default(),
-            temporary: None,
-        })
+        Ok(Cluster { names, apis: apis.collect::<Result<_>>()?, nodes: None, damage: Mutex::default() })
     }
 
-    /// Returns the processes and namespaces of a temporary cluster.
-    pub(crate) fn local(&self) -> Result<&LocalCluster> {
-        self.local.as_ref().context("this fault is not possible on a live cluster")
+    /// Returns the nodes, which a drill may break unless they are the user's own.
+    pub(crate) fn nodes(&self) -> Result<&dyn Nodes> {
+        self.nodes.as_deref().context("this fault is not possible on a live cluster")
     }
 
     /// Reads from whichever master has a quorum.
@@ -186,11 +83,6 @@ impl Cluster {
     pub(crate) async fn remove_objects(&self) {
         let path = format!("{CONFIG_MAPS}?labelSelector={LABEL}");
         self.apis[0].request(Method::DELETE, &path, None, ACTION_WAIT).await;
-    }
-
-    /// Makes the kernel end each further partition after `limit`.
-    pub(crate) fn limit_partitions(&self, limit: Duration) {
-        self.damage.lock().partition_limit = Some(limit);
     }
 
     /// Notes the nodes that have a fault, or have yet to recover from one.
@@ -218,8 +110,8 @@ impl Cluster {
     /// Issues a controller manager certificate from the cluster CA. Only such identities may send a fence.
     pub(crate) fn controller_tls(&self) -> Result<ClientTls> {
         let issuer = Issuer::from_ca_cert_pem(
-            &self.local()?.pem("ca.crt")?,
-            KeyPair::from_pem(&self.local()?.pem("ca.key")?)?,
+            &self.nodes()?.pem("ca.crt")?,
+            KeyPair::from_pem(&self.nodes()?.pem("ca.key")?)?,
         )?;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::default();
@@ -227,7 +119,7 @@ impl Cluster {
         params.distinguished_name.push(DnType::CommonName, CONTROLLER_MANAGER);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let cert = params.signed_by(&key, &issuer)?;
-        Ok(ClientTls { identity: Some((cert.pem(), key.serialize_pem())), ..self.local()?.tls()? })
+        Ok(ClientTls { identity: Some((cert.pem(), key.serialize_pem())), ..admin_tls(self.nodes()?)? })
     }
 }
 
@@ -241,37 +133,27 @@ impl Target for Cluster {
     }
 
     fn node_names(&self) -> Vec<String> {
-        self.local.as_ref().map_or_else(|| self.names(), LocalCluster::names)
+        self.nodes().map_or_else(|_| self.names(), Nodes::names)
+    }
+
+    fn processes(&self) -> Result<&dyn Processes> {
+        Ok(self.nodes()?)
     }
 
     async fn stop(&self, node: usize, signal: Signal) -> Result<()> {
-        let pid = self.pid(node)?;
-        let hold = self.local()?.hold(node)?;
-        self.damage.lock().holds.insert(node, hold);
-        process::end(pid, signal).await
+        self.nodes()?.stop(node, signal).await
     }
 
     fn release(&self, node: usize) {
-        self.damage.lock().holds.remove(&node);
-    }
-
-    fn pid(&self, member: usize) -> Result<Pid> {
-        self.local()?.pid(member)
-    }
-
-    fn wal_dir(&self, member: usize) -> Result<PathBuf> {
-        Ok(self.local()?.node_dir(member).join("data/log"))
-    }
-
-    fn clocks(&self) -> Option<&Clocks> {
-        self.temporary.as_ref()?.clocks.as_ref()
+        if let Some(nodes) = &self.nodes {
+            nodes.release(node);
+        }
     }
 
     async fn partition(&self, links: &[Link]) -> Result<()> {
-        if let Some(local) = &self.local {
-            let mut damage = self.damage.lock();
-            damage.blocked = links.to_vec();
-            return local.partition(links, damage.partition_limit);
+        if let Some(nodes) = &self.nodes {
+            self.damage.lock().blocked = links.to_vec();
+            return nodes.partition(links);
         }
         let masters = 0..self.apis.len();
         if links.is_empty() {
@@ -285,9 +167,7 @@ impl Target for Cluster {
     }
 
     fn links(&self) -> Result<&PeerLinks> {
-        let proxy = self.temporary.as_ref().and_then(|temporary| temporary.proxy.as_ref());
-        let (links, _) = proxy.context("this cluster has no proxy between its masters")?;
-        Ok(links)
+        self.nodes()?.links()
     }
 
     async fn write_large(&self, member: usize, value: Vec<u8>) -> bool {
@@ -316,13 +196,10 @@ impl Target for Cluster {
     }
 
     async fn wipe(&self, member: usize) -> Result<()> {
-        let pid = self.pid(member)?;
-        process::pause(pid).await?;
-        fs::remove_dir_all(self.local()?.node_dir(member).join("data"))?;
-        self.stop(member, Signal::SIGKILL).await
+        self.nodes()?.wipe(member).await
     }
 
-    /// The supervisor of `xebec up` restarts the masters.
+    /// The supervisor of the nodes restarts the masters.
     async fn recover(&self, limit: Duration) -> Result<bool> {
         Ok(converged(&self.apis, limit).await.is_some())
     }

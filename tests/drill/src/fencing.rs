@@ -118,7 +118,7 @@ async fn prepare(
         // Avoid the holder: requests queued there would scale the Deployment after it resumes.
         let scaling = Scaling::start(others.clone(), NAME, random.random());
         tokio::time::sleep(Duration::from_millis(random.random_range(800..1500))).await;
-        let url = &harness.cluster.local()?.url(paused)?;
+        let url = &harness.cluster.nodes()?.urls()?[paused];
         let in_flight = RawConnection::connect(url, controller).await?;
         let later = RawConnection::connect(url, controller).await?;
         if in_flight.create_sentinel(old.term, names).await? {
@@ -143,12 +143,7 @@ async fn pause_and_resume(
     let sentinel_version = names.version(&others[0].get(CONFIG_MAPS).await?)?;
 
     let before = Writes::of(&harness.cluster.apis[paused]).await?;
-    let stalled = StalledControllers::pause(
-        harness.recorder,
-        &harness.recorder.name(paused),
-        harness.cluster.pid(paused)?,
-    )
-    .await?;
+    let stalled = StalledControllers::pause(harness.recorder, harness.cluster.nodes()?, paused).await?;
     // A late update fails with 409 before it reaches the fence. A new Deployment makes its controller create.
     create(&harness.cluster.apis[paused], &format!("late-{run}")).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -159,7 +154,7 @@ async fn pause_and_resume(
     let takeover = async {
         let (taken, new) = holder(&harness.cluster.apis, HOLDER_WAIT, Some(paused)).await?;
         ensure!(new.term > old.term, "the lease moved from term {} to term {}", old.term, new.term);
-        let line = RawConnection::connect(&harness.cluster.local()?.url(taken)?, controller).await?;
+        let line = RawConnection::connect(&harness.cluster.nodes()?.urls()?[taken], controller).await?;
         let to_new_holder = line.send_stale(Delivery::ToNewHolder, old.term, &names).await;
         fault.hold(Duration::from_millis(random.random_range(300..800)), random).await?;
         scaling.stop().await?;

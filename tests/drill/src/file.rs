@@ -6,15 +6,18 @@
 
 mod locate;
 pub(crate) mod scalars;
+mod simulation;
 pub(crate) mod spec;
 mod validation;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub use self::scalars::FaultKind;
 use self::spec::{Spec, Step};
+use crate::nemesis::Nemesis;
 
 macro_rules! built_in {
     ($($name:literal),* $(,)?) => {
@@ -74,6 +77,8 @@ pub(crate) struct Manifests {
 pub struct Drill {
     /// The name or path that it was loaded by.
     pub(crate) source: String,
+    /// The text of the first document.
+    head: String,
     pub(crate) spec: Spec,
     /// The documents after the first.
     inline: Option<Manifests>,
@@ -115,7 +120,13 @@ impl Drill {
         let mut spec: Spec =
             parsed.map_err(|error| LoadError::Invalid(vec![locate::describe(source, &error)]))?;
         spec.topology.masters = masters.unwrap_or(spec.topology.masters);
-        let mut drill = Drill { source: source.to_owned(), spec, inline: None, files: BTreeMap::new() };
+        let mut drill = Drill {
+            source: source.to_owned(),
+            head: head.to_owned(),
+            spec,
+            inline: None,
+            files: BTreeMap::new(),
+        };
         if rest.lines().any(has_content) {
             let text = "\n".repeat(head.lines().count()) + rest;
             drill.inline = Some(Manifests { source: source.to_owned(), text });
@@ -123,14 +134,15 @@ impl Drill {
 
         let mut problems = drill.read_files();
         problems.extend(validate(&drill, linter));
-        let mut lines = Vec::new();
-        for Problem { field, message } in problems {
-            lines.push(format!("{source}:{}: {field}: {message}", locate::line(head, &field)));
-        }
+        let mut lines: Vec<String> = problems.into_iter().map(|problem| drill.describe(problem)).collect();
         for manifests in drill.all_manifests() {
             lines.extend(linter.manifests(&manifests.source, &manifests.text));
         }
         if lines.is_empty() { Ok(drill) } else { Err(LoadError::Invalid(lines)) }
+    }
+
+    fn describe(&self, Problem { field, message }: Problem) -> String {
+        format!("{}:{}: {field}: {message}", self.source, locate::line(&self.head, &field))
     }
 
     fn read_files(&mut self) -> Vec<Problem> {
@@ -175,6 +187,32 @@ impl Drill {
     /// Returns what the drill does, in one line.
     pub fn description(&self) -> &str {
         &self.spec.description
+    }
+
+    /// Returns the number of masters.
+    pub fn masters(&self) -> usize {
+        self.spec.topology.masters.into()
+    }
+
+    /// Returns the number of workers.
+    pub fn workers(&self) -> usize {
+        self.spec.topology.workers.into()
+    }
+
+    /// Returns the time until a silent worker is NotReady, if the drill sets one.
+    pub fn node_monitor_grace_period(&self) -> Option<Duration> {
+        self.spec.topology.node_monitor_grace_period.map(|time| time.0)
+    }
+
+    /// Returns whether a step delays, holds or narrows the links between the masters.
+    pub fn stalls_links(&self) -> bool {
+        self.uses(Nemesis::stalls_links)
+    }
+
+    /// Returns whether a step can inject a matching fault of the store.
+    pub(crate) fn uses(&self, is_match: fn(Nemesis) -> bool) -> bool {
+        let mut kinds = self.spec.faults().flat_map(|fault| self.spec.kinds(fault));
+        kinds.any(|kind| matches!(kind, FaultKind::Store(nemesis) if is_match(nemesis)))
     }
 
     /// Resolves a path that is relative to the drill's file.

@@ -12,6 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,15 +20,16 @@ use anyhow::{Context, Result, bail, ensure};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
+use testbed::local_cluster::LocalCluster;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::Cluster;
-use crate::harness::Recording;
-use crate::local_cluster::LocalCluster;
+use crate::local::LocalNodes;
 use crate::nemesis::{Active, Plan, RESTART_WAIT, Target};
 use crate::recorder::{Printer, Recorder};
+use crate::recording::Recording;
 use crate::report::Run;
 use crate::traffic::Load;
 
@@ -173,23 +175,26 @@ pub fn record(local: &LocalCluster, print: &Printer) -> Result<()> {
 
 async fn record_cuts(local: &LocalCluster, recorder: &Arc<Recorder>) -> Result<()> {
     local.partition(&[], None)?;
-    let cluster = Cluster::open(local.clone()).await?;
+    let nodes = Rc::new(LocalNodes::of(local.clone()));
+    let cluster = Cluster::open(nodes.clone()).await?;
     let is_healthy = cluster.recover(START_WAIT).await?;
     cluster.remove_objects().await;
     ensure!(is_healthy, "not every master serves");
     recorder.phase("Before the cut");
-    let recording = Recording::start(&cluster, recorder, Load::Light, cluster.apis.len(), 0).await?;
+    let recording =
+        Recording::start(&cluster.apis, cluster.names(), recorder, Load::Light, cluster.apis.len(), 0)
+            .await?;
     // The report needs something to compare the cut with.
     tokio::time::sleep(Duration::from_secs(1)).await;
 
-    let served = Box::pin(serve(&cluster, recorder)).await;
+    let served = Box::pin(serve(&cluster, &nodes, recorder)).await;
     if !socket_path(local).exists() {
         // The cluster has stopped, and another one may have its addresses by now.
         return served;
     }
     fs::remove_file(socket_path(local))?;
     local.partition(&[], None)?;
-    let finished = recording.finish(&cluster, recorder, Vec::new()).await;
+    let finished = recording.finish(Vec::new()).await;
     cluster.remove_objects().await;
     let run =
         Run::conclude("cut", "xebec", 0, String::new(), recorder, Some(served.and(finished).map(drop)))?;
@@ -206,8 +211,8 @@ fn listen(path: &Path) -> Result<UnixListener> {
 }
 
 /// Makes the requested cuts, and heals them in the end.
-async fn serve(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
-    let path = socket_path(cluster.local()?);
+async fn serve(cluster: &Cluster, nodes: &LocalNodes, recorder: &Recorder) -> Result<()> {
+    let path = socket_path(&nodes.cluster);
     let listener = listen(&path)?;
     let mut random = StdRng::seed_from_u64(0);
     let mut active: Option<Active<'_, Cluster>> = None;
@@ -224,10 +229,10 @@ async fn serve(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
             // A command only looked whether a recorder runs.
             Err(_) => continue,
         };
-        let plan = cut.plan(cluster.local()?)?;
+        let plan = cut.plan(&nodes.cluster)?;
         recorder.phase(format!("Fault: {}", plan.description));
         deadline = Instant::now() + cut.limit;
-        cluster.limit_partitions(cut.limit + KERNEL_MARGIN);
+        nodes.partition_limit.set(Some(cut.limit + KERNEL_MARGIN));
         match &mut active {
             Some(active) if cut.is_added => active.add(plan, &mut random).await?,
             Some(active) => active.replace_cuts(plan, &mut random).await?,

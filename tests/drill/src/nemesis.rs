@@ -7,28 +7,25 @@
 mod held_links;
 pub(crate) mod large_values;
 mod plan;
-pub(crate) mod power;
-pub(crate) mod process;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use checker::{Fault, Verdict};
 use futures::future::try_join_all;
 use nix::sys::signal::Signal;
-use nix::unistd::Pid;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+pub use testbed::Link;
+use testbed::peer_links::PeerLinks;
 use tokio::time::{Instant, sleep};
 
 use self::plan::Expectation;
 pub(crate) use self::plan::Plan;
-pub use self::plan::{Combination, InvalidCombination, Link, Nemesis, separate};
-pub use self::process::on_slow_disk;
-use self::process::{Clocks, DiskFault};
-use crate::peer_links::PeerLinks;
+pub use self::plan::{Combination, InvalidCombination, Nemesis, separate};
+use crate::coverage::State;
+use crate::processes::{DiskFailure, Processes, Repair};
 use crate::recorder::{Recorder, member_id, wait_until};
 use crate::report::why;
 
@@ -58,13 +55,9 @@ pub(crate) trait Target {
     fn node_names(&self) -> Vec<String> {
         self.names()
     }
-    fn pid(&self, member: usize) -> Result<Pid>;
-    fn wal_dir(&self, member: usize) -> Result<PathBuf>;
-    fn clocks(&self) -> Option<&Clocks>;
+    fn processes(&self) -> Result<&dyn Processes>;
     /// Sends a member a signal, and waits until it has exited.
-    async fn stop(&self, member: usize, signal: Signal) -> Result<()> {
-        process::end(self.pid(member)?, signal).await
-    }
+    async fn stop(&self, member: usize, signal: Signal) -> Result<()>;
     /// Starts a member that was stopped.
     fn start(&self, _: usize) -> Result<()> {
         bail!("this cluster starts its members by itself")
@@ -106,8 +99,8 @@ pub(crate) struct Active<'a, T> {
     pub(crate) from: u64,
     /// Whether a fault has ended before the others, so that its member may still be starting.
     has_lifted: bool,
-    /// The disk faults of each plan.
-    disks: Vec<Vec<DiskFault>>,
+    /// What ends the disk faults of each plan.
+    disks: Vec<Vec<Repair>>,
 }
 
 /// Applies each nemesis to its victim, holds them together for about `duration`, heals them, and returns whether the
@@ -137,21 +130,18 @@ pub(crate) async fn victim(target: &impl Target, random: &mut StdRng) -> Result<
     Ok((target.leader().await? + offset) % members)
 }
 
-/// Puts one fault into effect, and returns the disk faults that it started.
+/// Puts one fault into effect, and returns what ends the disk faults that it started.
 async fn apply(
     target: &impl Target,
     recorder: &Recorder,
     plan: &Plan,
     random: &mut StdRng,
-) -> Result<Vec<DiskFault>> {
+) -> Result<Vec<Repair>> {
     let (victim, members) = (plan.victims[0], target.names().len());
     let stop = |signal| try_join_all(plan.victims.iter().map(move |victim| target.stop(*victim, signal)));
-    let disk_faults = |action: &'static str| {
-        try_join_all(
-            plan.victims
-                .iter()
-                .map(move |victim| async move { DiskFault::start(target.pid(*victim)?, action).await }),
-        )
+    let disk_faults = async |failure| {
+        let processes = target.processes()?;
+        try_join_all(plan.victims.iter().map(|victim| processes.break_disk(*victim, failure))).await
     };
     match plan.nemesis {
         Nemesis::Kill | Nemesis::KillMajority | Nemesis::KillAll => drop(stop(Signal::SIGKILL).await?),
@@ -160,7 +150,7 @@ async fn apply(
         Nemesis::PowerCut => recorder.note(Box::pin(target.cut_power(&mut StdRng::from_rng(random))).await?),
         Nemesis::Pause => {
             for victim in &plan.victims {
-                process::pause(target.pid(*victim)?).await?;
+                target.processes()?.pause(*victim).await?;
             }
         }
         Nemesis::Transfer => {
@@ -174,16 +164,17 @@ async fn apply(
         Nemesis::ThinLink | Nemesis::ThinLinks => {
             target.links()?.change(|links| links.bandwidth.clone_from(&plan.bandwidth))
         }
-        Nemesis::SlowDisk | Nemesis::SlowDisks => return disk_faults("delay_exit=200000").await,
+        Nemesis::SlowDisk | Nemesis::SlowDisks => return disk_faults(DiskFailure::Slow).await,
         Nemesis::FullDisk | Nemesis::DiskError => {
             target.excuse(victim, Excuse::DiskErrors);
-            return disk_faults(if plan.nemesis == Nemesis::FullDisk { "error=ENOSPC" } else { "error=EIO" })
-                .await;
+            let failure =
+                if plan.nemesis == Nemesis::FullDisk { DiskFailure::Full } else { DiskFailure::Error };
+            return disk_faults(failure).await;
         }
         Nemesis::Corrupt => {
             target.excuse(victim, Excuse::Damage);
-            process::pause(target.pid(victim)?).await?;
-            recorder.note(process::flip_bit(&target.wal_dir(victim)?, random)?);
+            target.processes()?.pause(victim).await?;
+            recorder.note(target.processes()?.corrupt_log(victim, random)?);
             stop(Signal::SIGKILL).await?;
         }
         Nemesis::Clock | Nemesis::Compact | Nemesis::Flapping | Nemesis::Hold => {}
@@ -267,14 +258,13 @@ impl<'a, T: Target> Active<'a, T> {
 
     async fn pop(&mut self) -> Result<()> {
         let Some(plan) = self.plans.pop() else { return Ok(()) };
-        for disk in self.disks.pop().into_iter().flatten() {
-            disk.stop().await;
+        for repair in self.disks.pop().into_iter().flatten() {
+            repair.await;
         }
         match plan.nemesis {
             Nemesis::Pause => {
-                // An overlapping fault may have removed a process.
-                for pid in plan.victims.iter().filter_map(|victim| self.target.pid(*victim).ok()) {
-                    process::signal(pid, Signal::SIGCONT)?;
+                for victim in &plan.victims {
+                    self.target.processes()?.resume(*victim)?;
                 }
             }
             Nemesis::Delay | Nemesis::Hold => {
@@ -425,9 +415,7 @@ impl<'a, T: Target> Active<'a, T> {
     }
 
     fn shift_clock(&self, plan: &Plan, seconds: i64) -> Result<()> {
-        let clocks = self.target.clocks().context("this cluster's clocks cannot be shifted")?;
-        // An overlapping fault may have removed the process, and its clock with it.
-        self.target.pid(plan.victims[0]).map_or(Ok(()), |pid| clocks.shift(pid, seconds))
+        self.target.processes()?.shift_clock(plan.victims[0], seconds)
     }
 
     /// Removes the fault and returns whether every member served again within `converge`.
@@ -451,7 +439,7 @@ impl<'a, T: Target> Active<'a, T> {
         // The proxy counts messages when they arrive, so its counters are complete only now.
         if let Ok(links) = target.links() {
             for (state, count) in links.account(|links| std::mem::take(&mut links.reached)) {
-                state.add(&mut recorder.history(), count);
+                State::Chunk(state).add(&mut recorder.history(), count);
             }
         }
         if has_recovered {

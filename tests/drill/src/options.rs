@@ -31,6 +31,9 @@ pub struct Options {
 }
 
 impl Options {
+    /// The default of [`Options::converge`].
+    pub const CONVERGE_SECONDS: u32 = 5;
+
     /// Rejects parameters that the drill would ignore, and a live drill that stops a process or risks the quorum.
     pub fn validate(&self) -> Result<()> {
         let procedure = self.drill.spec.procedure;
@@ -51,18 +54,22 @@ impl Options {
     }
 
     /// Returns the command that repeats the run.
-    pub(crate) fn replay(&self) -> String {
+    pub(crate) fn replay(&self, command: &str) -> String {
         let Options { drill, seed, runs, duration, converge, .. } = self;
         let cluster = match self.live {
             Some(_) => "--live".to_owned(),
             None => format!("--masters {}", drill.spec.topology.masters),
         };
-        let mut replay = format!(
-            "xebec drill run {} --seed {seed} {cluster} --runs {runs} --seconds {} --converge-seconds {}",
-            drill.source,
-            duration.as_secs(),
-            converge.as_secs()
-        );
+        let mut replay = format!("{command} {} --seed {seed} {cluster}", drill.source);
+        if *runs != 1 {
+            replay += &format!(" --runs {runs}");
+        }
+        if !duration.is_zero() {
+            replay += &format!(" --seconds {}", duration.as_secs());
+        }
+        if converge.as_secs() != u64::from(Options::CONVERGE_SECONDS) {
+            replay += &format!(" --converge-seconds {}", converge.as_secs());
+        }
         if !drill.by().is_empty() {
             replay +=
                 &format!(" --by {}", drill.by().iter().map(|by| by.name()).collect::<Vec<_>>().join(","));

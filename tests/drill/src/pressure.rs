@@ -3,9 +3,10 @@
 use std::fs;
 use std::time::Duration;
 
-use checker::Starvation;
+use checker::{History, Starvation};
+use parking_lot::Mutex;
 
-use crate::recorder::Recorder;
+use crate::clock::Clock;
 
 /// The length of one measurement, in nanoseconds: a tenth of the shortest default deadline.
 const WINDOW: u64 = 500_000_000;
@@ -40,15 +41,15 @@ impl Source {
 }
 
 /// Measures the host for one window, and adds it to the history if the host was starved.
-pub(crate) fn measure(recorder: &Recorder) {
-    let from = recorder.now();
+pub(crate) fn measure(clock: Clock, history: &Mutex<History>) {
+    let from = clock.now();
     let before = SOURCES.each_ref().map(Source::stalled);
     let mut slept = Duration::ZERO;
-    while recorder.now() < from + WINDOW {
+    while clock.now() < from + WINDOW {
         std::thread::sleep(TICK);
         slept += TICK;
     }
-    let until = recorder.now();
+    let until = clock.now();
     let share = |time: Duration| time.div_duration_f64(Duration::from_nanos(until - from));
     let scarce = SOURCES.iter().zip(before).find(|(source, before)| {
         let readings = before.zip(source.stalled());
@@ -59,7 +60,7 @@ pub(crate) fn measure(recorder: &Recorder) {
         None if 1.0 - share(slept) > LATENESS_MAX => "CPU",
         None => return,
     };
-    let all = &mut recorder.history().starvation;
+    let all = &mut history.lock().starvation;
     match all.last_mut() {
         Some(last) if last.resource == resource && from - last.until < WINDOW => last.until = until,
         _ => all.push(Starvation { resource: resource.to_owned(), from, until }),

@@ -20,6 +20,7 @@ use std::time::Duration;
 use checker::{Fault, Finding, History, Note, ProbeSample, Verdict};
 use parking_lot::{Mutex, MutexGuard};
 use redact::SecretValues;
+pub(crate) use testbed::wait_until;
 use tokio::time::Instant;
 
 use crate::clock::Clock;
@@ -66,11 +67,11 @@ impl Trend {
 }
 
 /// Records and narrates one run. Members are indexes here, and one more than that in the history.
-pub(crate) struct Recorder {
+pub struct Recorder {
     pub(crate) clock: Clock,
     /// The values that are masked when the run ends.
     pub(crate) secrets: Mutex<SecretValues>,
-    print: Printer,
+    pub(crate) print: Printer,
     history: Mutex<History>,
     progress: Mutex<BTreeMap<usize, Progress>>,
     /// The invocation and completion times of all acknowledged writes.
@@ -87,33 +88,44 @@ pub(crate) fn member_id(index: usize) -> u64 {
 }
 
 impl Recorder {
-    /// Starts the clock, and a thread that measures the host until the recorder is dropped.
-    pub(crate) fn new(print: Printer) -> Arc<Recorder> {
-        let recorder = Arc::new(Recorder {
+    /// Starts the clock of a run on virtual time. No starved host can excuse a missed deadline there.
+    pub fn simulated(print: Printer) -> Arc<Recorder> {
+        Recorder::start(print, u64::MAX)
+    }
+
+    fn start(print: Printer, measured_until: u64) -> Arc<Recorder> {
+        Arc::new(Recorder {
             clock: Clock::start(),
             secrets: Mutex::default(),
             print,
             history: Mutex::default(),
             progress: Mutex::default(),
             served: Mutex::default(),
-            measured_until: Mutex::default(),
+            measured_until: Mutex::new(measured_until),
             lull_until: Mutex::default(),
-        });
+        })
+    }
+
+    /// Starts the clock, and a thread that measures the host until the recorder is dropped.
+    pub(crate) fn new(print: Printer) -> Arc<Recorder> {
+        let recorder = Recorder::start(print, 0);
         let shared = recorder.clone();
         std::thread::spawn(move || {
             while Arc::strong_count(&shared) > 1 {
-                pressure::measure(&shared);
+                pressure::measure(shared.clock, &shared.history);
                 *shared.measured_until.lock() = shared.now();
             }
         });
         recorder
     }
 
-    pub(crate) fn now(&self) -> u64 {
+    /// Returns the nanoseconds since the start.
+    pub fn now(&self) -> u64 {
         self.clock.now()
     }
 
-    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+    /// Locks the history so far.
+    pub fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock()
     }
 
@@ -122,13 +134,13 @@ impl Recorder {
     }
 
     /// Narrates a detail that needs no reason.
-    pub(crate) fn note(&self, text: impl Into<String>) {
+    pub fn note(&self, text: impl Into<String>) {
         self.step(text, "");
     }
 
     /// Narrates an event, and why it happened in a sentence that a student understands. The terminal gets each reason
     /// only once.
-    pub(crate) fn step(&self, text: impl Into<String>, why: impl Into<String>) {
+    pub fn step(&self, text: impl Into<String>, why: impl Into<String>) {
         let note = Note { at: self.now(), text: text.into(), why: why.into(), is_phase: false };
         let mut lines = format!("{:7.2} s  {}", Duration::from_nanos(note.at).as_secs_f64(), note.text);
         if !note.why.is_empty() && self.history().notes.iter().all(|earlier| earlier.why != note.why) {
@@ -139,13 +151,13 @@ impl Recorder {
     }
 
     /// Records and explains a fault that has just taken effect. Returns its index in the history.
-    pub(crate) fn begin_fault(&self, fault: Fault) -> usize {
+    pub fn begin_fault(&self, fault: Fault) -> usize {
         let reason = why::fault(&self.history(), &fault);
         self.begin_fault_because(fault, &reason)
     }
 
     /// Like [`Recorder::begin_fault`], for a fault whose point is not the quorum.
-    pub(crate) fn begin_fault_because(&self, fault: Fault, why: &str) -> usize {
+    pub fn begin_fault_because(&self, fault: Fault, why: &str) -> usize {
         self.step(format!("fault: {}", fault.description), why);
         let now = self.now();
         let faults = &mut self.history().faults;
@@ -154,7 +166,7 @@ impl Recorder {
     }
 
     /// Records that the fault at `index` is about to be healed.
-    pub(crate) fn end_fault(&self, index: usize) {
+    pub fn end_fault(&self, index: usize) {
         self.history().faults[index].until = self.now();
     }
 
@@ -193,7 +205,7 @@ impl Recorder {
     }
 
     /// Narrates the start of a phase.
-    pub(crate) fn phase(&self, text: impl Into<String>) {
+    pub fn phase(&self, text: impl Into<String>) {
         let (at, text) = (self.now(), text.into());
         (self.print)(&format!("\n== {text}"));
         self.history().notes.push(Note { at, text, is_phase: true, why: String::new() });
@@ -210,7 +222,7 @@ impl Recorder {
     }
 
     /// Records the verdict on a rule that only the running system can be asked about.
-    pub(crate) fn finding(&self, rule: &str, evidence: impl Into<String>, verdict: Verdict) {
+    pub fn finding(&self, rule: &str, evidence: impl Into<String>, verdict: Verdict) {
         self.history().findings.push(Finding::new(rule, evidence, verdict));
     }
 
@@ -255,20 +267,8 @@ impl Recorder {
     }
 }
 
-/// Polls `is_done` until it returns true, and returns whether it did within `limit`.
-pub(crate) async fn wait_until(limit: Duration, mut is_done: impl AsyncFnMut() -> bool) -> bool {
-    let deadline = Instant::now() + limit;
-    while !is_done().await {
-        if Instant::now() > deadline {
-            return false;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    true
-}
-
 /// Completes on SIGINT or SIGTERM, so that a run can clean up.
-pub(crate) async fn interrupted() {
+pub async fn interrupted() {
     use tokio::signal::unix::{SignalKind, signal};
     match signal(SignalKind::terminate()) {
         Ok(mut terminate) => tokio::select! {

@@ -20,6 +20,7 @@ use anyhow::{Context, Result};
 use checker::availability::Availability;
 use checker::{Fault, Finding, History, Verdict};
 use redact::SecretValues;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use self::html::html;
@@ -29,7 +30,7 @@ use crate::coverage::{State, deposed_reads};
 use crate::recorder::Recorder;
 
 /// A checked history.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Run {
     /// The drill or workload.
     pub name: String,
@@ -53,7 +54,7 @@ impl Run {
     }
 
     /// Checks what was recorded. `outcome` is `None` if the run was interrupted.
-    pub(crate) fn conclude(
+    pub fn conclude(
         name: &str,
         system: &str,
         seed: u64,
@@ -171,6 +172,7 @@ impl Run {
             let counters = self.history.coverage.iter().map(|(state, count)| format!("{state} {count}"));
             lines.push(format!("coverage: {}", Vec::from_iter(counters).join(", ")));
         }
+        lines.extend(self.history.caveats.iter().cloned());
         lines
     }
 
@@ -209,6 +211,7 @@ impl Run {
             "outage_seconds": seconds(self.outages()),
             "recovery_seconds": seconds(self.recoveries()),
             "coverage": self.history.coverage,
+            "caveats": self.history.caveats,
             "members": self.history.members,
             "faults": self.history.faults,
             "starvation": self.history.starvation,

@@ -8,17 +8,18 @@ use checker::Verdict;
 use http::Method;
 
 use crate::api::{Api, CONFIG_MAPS};
-use crate::harness::{Harness, Recording};
+use crate::cluster::admin_tls;
+use crate::harness::Harness;
 use crate::record;
 use crate::recorder::wait_until;
+use crate::recording::Recording;
 use crate::traffic::PREFIX;
 
 const WAIT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(harness: &Harness<'_>, recording: Recording) -> Result<()> {
     let Harness { cluster, recorder, .. } = *harness;
-    let temporary = cluster.temporary.as_ref().context("the restore drill needs a temporary cluster")?;
-    let file = temporary.parent.path().join("backup").display().to_string();
+    let nodes = cluster.nodes()?;
     let write_more = async || {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let now = recorder.now();
@@ -27,20 +28,18 @@ pub(crate) async fn run(harness: &Harness<'_>, recording: Recording) -> Result<(
     harness.phase("Take a backup under load").await;
     write_more().await;
     let before = record::now(&cluster.apis[0]).await?;
-    temporary.xebec(&["snapshot", "save", &file]).await?;
+    nodes.save_backup().await?;
     let after = record::now(&cluster.apis[0]).await?;
     recorder.step(
         format!("backup taken between resourceVersions {before} and {after}"),
         "A backup is a snapshot of one revision, so writes need not stop for it.",
     );
     write_more().await;
-    let changes = recording.finish(cluster, recorder, Vec::new()).await?;
+    let changes = recording.finish(Vec::new()).await?;
     let last = record::now(&cluster.apis[0]).await?;
 
     harness.phase("Stop the cluster and restore the backup").await;
-    for args in [&["down"][..], &["snapshot", "restore", &file], &["up", "--detach"]] {
-        temporary.xebec(args).await?;
-    }
+    nodes.restore_backup().await?;
     // The states that the cluster passed through while the backup was taken.
     let (mut state, mut candidates) = (BTreeMap::new(), vec![BTreeMap::new()]);
     for change in changes.iter().filter(|change| change.object.resource_version <= after) {
@@ -51,8 +50,8 @@ pub(crate) async fn run(harness: &Harness<'_>, recording: Recording) -> Result<(
         candidates.push(state.clone());
     }
     let (mut consistent, mut expired) = (Verdict::Pass, Verdict::Pass);
-    for master in 0..cluster.apis.len() {
-        let api = Api::connect(&cluster.local()?.url(master)?, &cluster.local()?.tls()?).await?;
+    for (master, url) in nodes.urls()?.iter().enumerate() {
+        let api = Api::connect(url, &admin_tls(nodes)?).await?;
         let list = api.get(CONFIG_MAPS).await?;
         let items = list["items"].as_array().into_iter().flatten();
         let items = items

@@ -6,16 +6,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use checker::{Fault, PodChange, PodEvent, Verdict};
 use client::leader_election::{LEADER_PATH, Leader};
-use client::transport::request_once;
-use http::{Method, Request};
+use http::Method;
 use rand::Rng;
 use serde_json::{Value, json};
 
 use crate::api::{Api, holder};
+use crate::cluster::admin_tls;
 use crate::fencing::{DEPLOYMENTS, PODS, REPLICA_SETS, Writes};
 use crate::harness::Harness;
-use crate::local_cluster::LocalCluster;
-use crate::nemesis::{Active, Nemesis, Plan, Target, process, separate};
+use crate::nemesis::{Active, Nemesis, Plan, separate};
+use crate::place::Nodes;
 use crate::recorder::{Recorder, wait_until};
 use crate::stalled_controllers::StalledControllers;
 use crate::traffic::resource_version;
@@ -92,21 +92,22 @@ pub(crate) async fn run(harness: &mut Harness<'_>) -> Result<()> {
 /// Runs one partition. Returns the number of rejected controller writes, or `None` if the cluster did not recover.
 async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     let Harness { cluster, recorder, options, .. } = *harness;
-    let (apis, nodes) = (&cluster.apis, &cluster.local()?.nodes);
+    let (apis, nodes) = (&cluster.apis, cluster.nodes()?);
+    let names = nodes.names();
     harness.phase("Start a rollout, and cut off the lease holder together with one worker").await;
     let (old, lease) = holder(apis, WAIT, None).await?;
     let side = harness.random.random_range(0..2);
-    let (cut_worker, other_worker) = (apis.len() + side, &nodes[apis.len() + 1 - side].name);
+    let (cut_worker, other_worker) = (apis.len() + side, &names[apis.len() + 1 - side]);
     // With five masters, a follower joins the minority.
     let victims: Vec<usize> = (0..apis.len() / 2).map(|offset| (old + offset) % apis.len()).collect();
     let minority = [victims.as_slice(), &[cut_worker]].concat();
-    let listed: Vec<&str> = minority.iter().map(|node| nodes[*node].name.as_str()).collect();
+    let listed: Vec<&str> = minority.iter().map(|node| names[*node].as_str()).collect();
     let description = format!("cut off {}", listed.join(" and "));
-    let (old_name, majority) = (&nodes[old].name, &apis[(old + apis.len() - 1) % apis.len()]);
+    let (old_name, majority) = (&names[old], &apis[(old + apis.len() - 1) % apis.len()]);
 
     cluster.set_impaired(minority.clone());
     let before = Writes::of(&apis[old]).await?;
-    let stalled = StalledControllers::pause(recorder, old_name, cluster.pid(old)?).await?;
+    let stalled = StalledControllers::pause(recorder, nodes, old).await?;
     let patch = json!({"spec": {"template": {"metadata": {"labels": {"round": round.to_string()}}}}});
     apis[old].write(Method::PATCH, &format!("{DEPLOYMENTS}/{NAME}"), &patch).await?;
     recorder.step(
@@ -117,7 +118,7 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
         "A quorum has stored the new Deployment, so whichever master leads next will know of it.",
     );
     tokio::time::sleep(Duration::from_millis(harness.random.random_range(200..400))).await;
-    process::pause(cluster.pid(old)?).await?;
+    nodes.pause(old).await?;
     let pause = Fault {
         nemesis: "pause".to_owned(),
         description: format!("pause {old_name}"),
@@ -129,7 +130,7 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
     let plan = Plan {
         bandwidth: None,
         nemesis: Nemesis::Majority,
-        links: separate(nodes.len(), &minority),
+        links: separate(names.len(), &minority),
         victims: minority,
         description,
     };
@@ -175,18 +176,18 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
             }
             rejected
         };
-    let local = cluster.local()?;
+    let virtual_ip = nodes.virtual_ip()?;
     let virtual_ip_moves = async {
         let mut holder = None;
         wait_until(WAIT, async || {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            holder = holder_of_virtual_ip(local).await.filter(|new| new.is_self && new.term > lease.term);
+            holder = holder_of_virtual_ip(nodes).await.filter(|new| new.is_self && new.term > lease.term);
             holder.is_some()
         })
         .await;
         let (detail, verdict) = match holder {
             Some(new) => {
-                let moved = format!("the virtual IP {} moves to {}", local.virtual_ip, new.holder);
+                let moved = format!("the virtual IP {virtual_ip} moves to {}", new.holder);
                 recorder.step(
                     &moved,
                     "The address goes with the lease, so clients end up on the side with the quorum.",
@@ -250,13 +251,12 @@ async fn split(harness: &mut Harness<'_>, round: u32) -> Result<Option<u64>> {
 }
 
 /// Asks whichever master has the virtual IP for its view of the lease, over a new connection.
-async fn holder_of_virtual_ip(cluster: &LocalCluster) -> Option<Leader> {
-    let request =
-        Request::get(format!("https://{}:6443{LEADER_PATH}", cluster.virtual_ip)).body(Default::default());
-    let tls = cluster.tls().ok()?;
-    let response =
-        tokio::time::timeout(Duration::from_millis(500), request_once(&tls, None, request.ok()?, 1 << 16));
-    serde_json::from_slice(&response.await.ok()?.ok()?.1).ok()
+async fn holder_of_virtual_ip(nodes: &dyn Nodes) -> Option<Leader> {
+    let url = format!("https://{}:6443", nodes.virtual_ip().ok()?);
+    let tls = admin_tls(nodes).ok()?;
+    let client = rest::Api::direct(&url, &tls, rest::Direct::default()).ok()?;
+    let reply = client.request(Method::GET, LEADER_PATH, None, Duration::from_millis(500)).await.ok()?;
+    serde_json::from_slice(&reply.body).ok()
 }
 
 /// Returns the number of replicas.

@@ -20,7 +20,6 @@ use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::ServerName;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
@@ -207,8 +206,7 @@ impl RawConnection {
         let port = url.port_u16().context("the master URL has no port")?;
         let connector = TlsConnector::from(tls.config()?);
         let open = async {
-            let tcp = TcpStream::connect((host.as_str(), port)).await?;
-            tcp.set_nodelay(true)?;
+            let tcp = transport::connector::dial(&format!("{host}:{port}")).await?;
             let stream = connector.connect(ServerName::try_from(host.clone())?, tcp).await?;
             anyhow::Ok(handshake(TokioExecutor::new(), TokioIo::new(stream)).await?)
         };

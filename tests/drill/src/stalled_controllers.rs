@@ -4,61 +4,51 @@
 //! writing. Signals force the order that a long pause would produce: the controller process decides while its
 //! master is paused, and the master handles those writes before the process learns that the lease is gone.
 
-use std::time::Duration;
-
-use anyhow::{Context, Result};
+use anyhow::Result;
 use checker::Fault;
-use nix::sys::signal::Signal;
-use nix::unistd::Pid;
 
-use crate::nemesis::process::{self, is_in_state, pause, signal};
-use crate::recorder::{Recorder, wait_until};
+use crate::place::Nodes;
+use crate::recorder::Recorder;
 
 /// A paused controller process, resumed on drop. A master kills one that is silent for 15 seconds.
 pub(crate) struct StalledControllers<'a> {
     recorder: &'a Recorder,
     /// The pause's index in the history.
     fault: usize,
-    master: Pid,
-    controllers: Pid,
+    nodes: &'a dyn Nodes,
+    master: usize,
 }
 
 impl<'a> StalledControllers<'a> {
     /// Pauses the controller process of `master`, so that watch events queue up for it.
     pub(crate) async fn pause(
         recorder: &'a Recorder,
-        name: &str,
-        master: Pid,
+        nodes: &'a dyn Nodes,
+        master: usize,
     ) -> Result<StalledControllers<'a>> {
-        let controllers = process::children(master).pop().context("the master has no controller process")?;
-        pause(controllers).await?;
-        let description = format!("pause the controllers of {name}");
+        nodes.pause_controllers(master).await?;
+        let description = format!("pause the controllers of {}", recorder.name(master));
         let fault = recorder.begin_fault_because(
             Fault { nemesis: "pause".to_owned(), description, ..Fault::default() },
             "Controllers stop as soon as they lose the lease. Paused ones miss that, which provokes a write from an old term.",
         );
-        Ok(StalledControllers { recorder, fault, master, controllers })
+        Ok(StalledControllers { recorder, fault, nodes, master })
     }
 
     /// Lets the controllers react to the queued events. The master must be paused.
     pub(crate) async fn decide(&self) -> Result<()> {
-        signal(self.controllers, Signal::SIGCONT)?;
+        self.nodes.resume_controllers(self.master)?;
         self.recorder.step(
             "the paused controllers run for a moment",
             "They decide what to write, and mark each write with their term. That mark is the fence.",
         );
-        let mut idle_polls = 0;
-        wait_until(Duration::from_secs(20), async || {
-            idle_polls = if is_in_state(self.controllers, &['S']) { idle_polls + 1 } else { 0 };
-            idle_polls > 3
-        })
-        .await;
-        pause(self.controllers).await
+        self.nodes.await_idle_controllers(self.master).await?;
+        self.nodes.pause_controllers(self.master).await
     }
 
     /// Resumes the master, which finds the controllers' writes.
     pub(crate) fn deliver(&self) -> Result<()> {
-        signal(self.master, Signal::SIGCONT)
+        self.nodes.resume(self.master)
     }
 }
 
@@ -67,6 +57,6 @@ impl Drop for StalledControllers<'_> {
         self.recorder.end_fault(self.fault);
         // Either process may be gone.
         let _ = self.deliver();
-        let _ = signal(self.controllers, Signal::SIGCONT);
+        let _ = self.nodes.resume_controllers(self.master);
     }
 }

@@ -17,7 +17,6 @@ use crate::file::spec::{FaultStep, Step};
 use crate::harness::Harness;
 use crate::nemesis::{Active, Nemesis, Plan, RESTART_WAIT, Target, separate};
 use crate::recorder::wait_until;
-use crate::site::LocalSite;
 use crate::workload::Workload;
 
 /// Whether the drill can go on. Before it stops, a finding says why.
@@ -27,18 +26,16 @@ enum Flow {
     Stop,
 }
 
-type LocalWorkload<'w> = Workload<'w, LocalSite<'w>>;
-
 struct Runner<'a, 'h, 'w> {
     harness: &'a mut Harness<'h>,
     /// `None` on a live cluster.
-    workload: Option<&'a LocalWorkload<'w>>,
+    workload: Option<&'a Workload<'w>>,
     active: Option<Active<'h, Cluster>>,
     /// Whether the file has begun a phase for the next fault or healing, which otherwise gets one of its own.
     has_phase: bool,
 }
 
-pub(crate) async fn run(harness: &mut Harness<'_>, workload: Option<&LocalWorkload<'_>>) -> Result<()> {
+pub(crate) async fn run(harness: &mut Harness<'_>, workload: Option<&Workload<'_>>) -> Result<()> {
     let options = harness.options;
     let spec = &options.drill.spec;
     let turns = if spec.by.is_empty() { vec![None] } else { spec.by.iter().copied().map(Some).collect() };
@@ -181,7 +178,7 @@ impl Runner<'_, '_, '_> {
         };
         if kind == FaultKind::Crash {
             for node in nodes {
-                cluster.local()?.kill_host(node)?;
+                cluster.nodes()?.kill_host(node)?;
             }
         }
         let Some(duration) = fault.duration else { return Ok(Flow::Continue) };

@@ -29,17 +29,23 @@ const LIGHT_OBJECTS_MAX: u64 = 10;
 
 /// How hard the clients work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Load {
+pub enum Load {
     /// For drills that test the store.
     Heavy,
     /// For drills that last minutes, or leave the host to an application.
     Light,
+    /// For the simulator, where requests take hardly any virtual time but cost real CPU time.
+    Sparse,
 }
 
 impl Load {
     /// Returns the factor on the pauses between requests. A light load still shows steady service within seconds.
     pub(crate) fn slowdown(self) -> u32 {
-        if self == Load::Light { 6 } else { 1 }
+        match self {
+            Load::Heavy => 1,
+            Load::Light => 6,
+            Load::Sparse => 16,
+        }
     }
 }
 
@@ -235,7 +241,7 @@ impl Client {
             45..50 => {
                 // Derive the name from the clock so that clients of all masters race to create it.
                 let mut second = self.recorder.now() / 1_000_000_000;
-                if self.load == Load::Light {
+                if self.load != Load::Heavy {
                     second %= LIGHT_OBJECTS_MAX;
                 }
                 key = format!("{PREFIX}new{second}");
@@ -311,6 +317,7 @@ pub(crate) fn object(body: &Value) -> Option<Object> {
     Some(Object { value, resource_version: resource_version(body)? })
 }
 
-pub(crate) fn resource_version(body: &Value) -> Option<u64> {
+/// Returns the resourceVersion of an object or a list.
+pub fn resource_version(body: &Value) -> Option<u64> {
     body["metadata"]["resourceVersion"].as_str()?.parse().ok()
 }

@@ -17,14 +17,14 @@ const STREAM_SECONDS: u64 = 5;
 const CATCH_UP_WAIT: Duration = Duration::from_secs(60);
 
 /// A running watch on one master.
-pub(crate) struct Watch {
+pub struct Watch {
     events: Arc<Mutex<Vec<Value>>>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl Watch {
     /// Watches the collection at `path` from resourceVersion `since`.
-    pub(crate) fn start(api: Arc<Api>, path: &'static str, since: u64) -> Watch {
+    pub fn start(api: Arc<Api>, path: &'static str, since: u64) -> Watch {
         let events = Arc::new(Mutex::new(Vec::new()));
         let delivered = events.clone();
         let task = tokio::spawn(async move {
@@ -45,6 +45,11 @@ impl Watch {
             }
         });
         Watch { events, _task: AbortOnDropHandle::new(task) }
+    }
+
+    /// Ends the watch, and returns the events so far.
+    pub fn into_events(self) -> Vec<Value> {
+        std::mem::take(&mut *self.events.lock())
     }
 
     /// Returns the object of each event so far.

@@ -1,34 +1,34 @@
 //! The application's part of a drill file: manifests, client commands, waits, probes and expectations.
 //!
-//! It knows nothing of masters, faults or network namespaces. It needs a kubeconfig, and a [`Site`] for what the API
-//! cannot tell.
+//! It injects no faults. It needs a [`Site`] for the client, and for what the API cannot tell.
 
 mod checks;
-mod client;
 mod expectations;
 mod holders;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use checker::Verdict;
+use client::json::text;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use self::checks::Checker;
 pub(crate) use self::checks::describe as describe_check;
-pub(crate) use self::client::Client;
 use self::holders::Holders;
+use crate::cluster::Cluster;
 use crate::file::spec::{Check, Expectation, Probe, Wait};
 use crate::file::{Drill, Manifests};
+use crate::place::Site;
+use crate::record;
 use crate::recorder::{Recorder, wait_until};
+use crate::traffic::resource_version;
+use crate::watch::Watch;
 
 /// Stands in a manifest for a directory that every worker can mount as a `hostPath`.
 const SHARED_DIR: &str = "${DRILL_SHARED_DIR}";
@@ -45,42 +45,50 @@ const SETTLE_WAIT: Duration = Duration::from_secs(60);
 /// Pods' processes that overlap for less than twice this may go unnoticed. Records are ordered exactly.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
 
-/// The place where an application runs.
-pub(crate) trait Site {
-    /// Connects to the address of a Service, as a client inside the cluster would.
-    async fn connect(&self, address: SocketAddr) -> Result<TcpStream>;
-    /// Returns the UIDs of the pods whose containers run now, whatever the API says.
-    fn running_pods(&self) -> Vec<String>;
-    /// Returns the last version of every pod that has existed, by UID.
-    fn pods(&self) -> BTreeMap<String, Value>;
-}
-
 /// The application of one run.
-pub(crate) struct Workload<'a, S> {
+pub(crate) struct Workload<'a> {
     drill: &'a Drill,
     recorder: &'a Recorder,
-    site: &'a S,
-    client: Client,
-    shared_dir: PathBuf,
+    site: &'a dyn Site,
+    /// `None` in a controller test, which has no containers.
+    cluster: Option<&'a Cluster>,
+    /// One for each master, since any of them may be down.
+    pod_watches: Vec<Watch>,
     /// One for each `neverTwo`.
     holders: Mutex<Vec<Holders<'a>>>,
 }
 
-impl<'a, S: Site> Workload<'a, S> {
-    pub(crate) fn new(
-        drill: &'a Drill,
-        recorder: &'a Recorder,
-        site: &'a S,
-        client: Client,
-        shared_dir: PathBuf,
-    ) -> Self {
+impl<'a> Workload<'a> {
+    pub(crate) fn new(drill: &'a Drill, recorder: &'a Recorder, site: &'a dyn Site) -> Self {
         let mut holders = Vec::new();
         for expectation in &drill.spec.expect {
             if let Expectation::NeverTwo(rule) = expectation {
-                holders.push(Holders::new(rule, &shared_dir));
+                holders.push(Holders::new(rule, site.shared_dir()));
             }
         }
-        Workload { drill, recorder, site, client, shared_dir, holders: Mutex::new(holders) }
+        Workload {
+            drill,
+            recorder,
+            site,
+            cluster: None,
+            pod_watches: Vec::new(),
+            holders: Mutex::new(holders),
+        }
+    }
+
+    /// Probes from the workers of `cluster`, and follows the pods that are created there from now on.
+    pub(crate) async fn on(self, cluster: &'a Cluster) -> Result<Self> {
+        let since = record::now(&cluster.apis[0]).await?;
+        let pod_watches =
+            cluster.apis.iter().map(|api| Watch::start(api.clone(), "/api/v1/pods", since)).collect();
+        Ok(Workload { cluster: Some(cluster), pod_watches, ..self })
+    }
+
+    /// Returns the last version of every pod that has existed, by UID.
+    fn pods(&self) -> BTreeMap<String, Value> {
+        let mut versions: Vec<Value> = self.pod_watches.iter().flat_map(Watch::objects).collect();
+        versions.sort_by_key(resource_version);
+        versions.into_iter().map(|pod| (text(&pod["metadata"]["uid"]).to_owned(), pod)).collect()
     }
 
     /// Applies the initial manifests, and waits until every probe has succeeded.
@@ -104,7 +112,7 @@ impl<'a, S: Site> Workload<'a, S> {
                 self.recorder.note(format!("waiting for probe {}: {error:#}", probe.name));
                 continue;
             }
-            let pods = self.client.run(&["get", "pods", "--all-namespaces"], "").await.unwrap_or_default();
+            let pods = self.site.xebec(&["get", "pods", "--all-namespaces"], "").await.unwrap_or_default();
             bail!(
                 "probe {} did not succeed within {START_WAIT:?}, before any fault: {error:#}\n{pods}",
                 probe.name
@@ -117,12 +125,12 @@ impl<'a, S: Site> Workload<'a, S> {
     }
 
     pub(crate) async fn apply(&self, manifests: &Manifests) -> Result<()> {
-        let text = manifests.text.replace(SHARED_DIR, &self.shared_dir.to_string_lossy());
+        let text = manifests.text.replace(SHARED_DIR, &self.site.shared_dir().to_string_lossy());
         let mut args = vec!["apply", "--filename", "-"];
         if text.len() > ANNOTATION_BYTES_MAX {
             args.extend(["--server-side", "--force-conflicts"]);
         }
-        match self.client.run(&args, &text).await {
+        match self.site.xebec(&args, &text).await {
             Ok(output) => self.narrate(&output),
             Err(error) => bail!("{}", format!("{error:#}").replace("STDIN", &manifests.source)),
         }
@@ -132,7 +140,7 @@ impl<'a, S: Site> Workload<'a, S> {
     /// Lets a failover end before a step that needs the API. If it does not, that step reports the error.
     pub(crate) async fn await_api(&self) {
         let read = ["get", "--raw=/api/v1/namespaces/default", "--request-timeout=2s"];
-        wait_until(FAILOVER_WAIT, async || self.client.run(&read, "").await.is_ok()).await;
+        wait_until(FAILOVER_WAIT, async || self.site.xebec(&read, "").await.is_ok()).await;
     }
 
     /// Runs a client command, which must succeed.
@@ -140,7 +148,7 @@ impl<'a, S: Site> Workload<'a, S> {
         self.remember_literals(args);
         self.recorder.note(format!("xebec {}", redact::text(&args.join(" "))));
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        self.narrate(&self.client.run(&args, "").await?);
+        self.narrate(&self.site.xebec(&args, "").await?);
         Ok(())
     }
 
@@ -205,7 +213,7 @@ impl<'a, S: Site> Workload<'a, S> {
             never = observers => match never {},
             outcome = work => outcome,
         };
-        let pods = self.site.pods();
+        let pods = self.pods();
         let mut history = self.recorder.history();
         for holders in self.holders.lock().iter() {
             expectations::judge_holders(&mut history, holders.rule, holders.runs(&pods), self.recorder.now());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use serde_json::Value;
 
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
@@ -35,8 +36,20 @@ pub struct Exec {
 impl Exec {
     pub(super) async fn run(&self) -> Result<ExitCode> {
         let session = Session::open(&self.connection).await?;
-        let pod = pods_of(&session, &self.pod, self.pod_running_timeout).await?.swap_remove(0);
-        let container = container(&pod, self.container.as_deref(), self.streams.quiet)?;
-        Process { pod: &pod, container, command: Some(&self.command) }.interact(&session, &self.streams).await
+        let (pod, container) = self.target(&session).await?;
+        Process { pod: &pod, container: &container, command: Some(&self.command) }
+            .interact(&session, &self.streams)
+            .await
+    }
+
+    /// Returns the pod and the name of the container in which the command would run.
+    pub async fn find_container(&self) -> Result<(Value, String)> {
+        self.target(&Session::open(&self.connection).await?).await
+    }
+
+    async fn target(&self, session: &Session) -> Result<(Value, String)> {
+        let pod = pods_of(session, &self.pod, self.pod_running_timeout).await?.swap_remove(0);
+        let name = container(&pod, self.container.as_deref(), self.streams.quiet)?.to_owned();
+        Ok((pod, name))
     }
 }

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use component_base::process::{Child, KILL_TIMEOUT, Launch};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getpgid, getpgrp};
-
-use crate::nemesis::process;
+use testbed::process;
 
 /// Enough of a log for a stack trace and what led to it.
 const LOG_BYTES_MAX: u64 = 64 << 10;

@@ -1,19 +1,16 @@
 //! One run of the workload on a new control plane, and its verdict.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use checker::controllers::{ObjectName, Reference, Request, Trace};
 use checker::{Finding, Verdict};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use redact::SecretValues;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
 use super::nemesis;
@@ -22,9 +19,10 @@ use super::plan::Fault;
 use super::processes::tail;
 use super::testbed::{Progress, Testbed};
 use crate::file::spec::Step;
+use crate::local::LocalSite;
 use crate::recorder::{Recorder, wait_until};
 use crate::report::Run;
-use crate::workload::{Client, Site, Workload, describe_check};
+use crate::workload::{Workload, describe_check};
 
 const STEPS_SUCCEED: &str = "the steps and their assertions succeed";
 const CONVERGES: &str = "it converges";
@@ -97,8 +95,12 @@ pub(super) async fn run(
     let recorder = Recorder::new(Arc::new(|_| ()));
     let writes_max = baseline.map_or(FIRST_WRITES_MAX, |baseline| baseline.writes_max);
     let bed = Testbed::start(options, &recorder, &faults, writes_max).await?;
-    let client = Client { binary: options.binary.clone(), kubeconfig: bed.control_plane.kubeconfig.clone() };
-    let workload = Workload::new(&options.drill, &recorder, &NoContainers, client, bed.dir.path().to_owned());
+    let site = LocalSite::without_containers(
+        &options.binary,
+        bed.control_plane.kubeconfig.clone(),
+        bed.dir.path().to_owned(),
+    );
+    let workload = Workload::new(&options.drill, &recorder, &site);
     let runner = Runner { bed: &bed, workload, reference: baseline.map(|baseline| &baseline.reference) };
     let outcome = tokio::select! {
         outcome = Box::pin(runner.run(seed)) => outcome,
@@ -156,7 +158,7 @@ fn starved(what: &str) -> Verdict {
 
 struct Runner<'a> {
     bed: &'a Testbed<'a>,
-    workload: Workload<'a, NoContainers>,
+    workload: Workload<'a>,
     reference: Option<&'a Reference>,
 }
 
@@ -371,22 +373,5 @@ impl Runner<'_> {
             .iter()
             .rfind(|request| request.is_write() && !is_ignored(&request.target))
             .cloned()
-    }
-}
-
-/// Hollow nodes run nothing. The checks that would ask are rejected with the file.
-struct NoContainers;
-
-impl Site for NoContainers {
-    async fn connect(&self, address: SocketAddr) -> Result<TcpStream> {
-        bail!("no container serves {address}")
-    }
-
-    fn running_pods(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn pods(&self) -> BTreeMap<String, Value> {
-        BTreeMap::new()
     }
 }

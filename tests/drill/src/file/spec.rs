@@ -108,9 +108,10 @@ pub(crate) enum Check {
     Down(String),
 }
 
+/// A GET request to a Service.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub(crate) struct HttpCheck {
+pub struct HttpCheck {
     pub(crate) service: String,
     pub(crate) namespace: Option<String>,
     /// By default, the Service's first port.
@@ -121,14 +122,31 @@ pub(crate) struct HttpCheck {
     pub(crate) contains: String,
 }
 
+/// A command in a container.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub(crate) struct ExecCheck {
+pub struct ExecCheck {
     /// `POD` or `TYPE/NAME`.
     pub(crate) pod: String,
+    /// By default, `default`.
     pub(crate) namespace: Option<String>,
+    /// By default, the container that `xebec exec` chooses.
     pub(crate) container: Option<String>,
     pub(crate) command: Vec<String>,
+}
+
+impl ExecCheck {
+    /// Returns the arguments of the client command that makes the check.
+    pub fn arguments(&self) -> Vec<&str> {
+        let mut args =
+            vec!["exec", &self.pod, "--quiet", "--namespace", self.namespace.as_deref().unwrap_or("default")];
+        if let Some(container) = &self.container {
+            args.extend(["--container", container]);
+        }
+        args.push("--");
+        args.extend(self.command.iter().map(String::as_str));
+        args
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
+use testbed::Link;
+use testbed::peer_links::PeerLinks;
 use tokio::time::{Instant, sleep_until};
 
-use super::plan::{Link, Plan};
-use crate::peer_links::PeerLinks;
+use super::plan::Plan;
 use crate::recorder::Recorder;
 
 const fn millis(range: Range<u64>) -> Range<Duration> {

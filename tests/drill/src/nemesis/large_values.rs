@@ -5,11 +5,11 @@ use std::time::Duration;
 use checker::Verdict;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore};
+use testbed::peer_links::Bandwidth;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Target;
 use crate::coverage::State;
-use crate::peer_links::Bandwidth;
 use crate::recorder::{Recorder, wait_until};
 
 const RULE: &str = "writes resume after a large value";

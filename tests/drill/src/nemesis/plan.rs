@@ -7,16 +7,14 @@ use std::str::FromStr;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use testbed::Link;
+use testbed::peer_links::{Bandwidth, ChunkState};
 
 use crate::coverage::State;
 use crate::names::{self, UnknownName};
-use crate::peer_links::Bandwidth;
 
 /// The rates in Mbit/s from which the seed picks that of a thin link.
 const THIN_RATES: [u32; 3] = [4, 8, 20];
-
-/// A directed link between two nodes, as a pair of indexes.
-pub type Link = (usize, usize);
 
 /// A kind of fault. [`Nemesis::ALL`] describes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,9 +82,11 @@ impl Nemesis {
     /// Returns the states that the nemesis aims at in the proxy between the members.
     pub(crate) fn link_states(self) -> &'static [State] {
         match self {
-            Nemesis::HeavyTail => &[State::DelayedOneSecond, State::DelayedFiveSeconds],
-            Nemesis::Hold => &[State::Released, State::ReleasedInStage],
-            Nemesis::ThinLink | Nemesis::ThinLinks => &[State::Queued],
+            Nemesis::HeavyTail => {
+                &[State::Chunk(ChunkState::DelayedOneSecond), State::Chunk(ChunkState::DelayedFiveSeconds)]
+            }
+            Nemesis::Hold => &[State::Chunk(ChunkState::Released), State::Chunk(ChunkState::ReleasedInStage)],
+            Nemesis::ThinLink | Nemesis::ThinLinks => &[State::Chunk(ChunkState::Queued)],
             _ => &[],
         }
     }

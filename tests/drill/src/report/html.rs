@@ -66,6 +66,9 @@ fn sections(run: &Run) -> String {
     let history = &run.history;
     let phases = story::phases(history);
     let mut out = format!("<p><code>{}</code></p>", escape(&run.replay));
+    if !history.caveats.is_empty() {
+        out += &format!("<p><small>{}</small></p>", escape(&history.caveats.join(" ")));
+    }
     let mut highlighted = Vec::new();
     for finding in &run.findings {
         if let Verdict::Violation { highlights, .. } = &finding.verdict {

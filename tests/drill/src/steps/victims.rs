@@ -70,7 +70,9 @@ async fn workers_of(cluster: &Cluster, labels: &Labels) -> Result<Vec<usize>> {
         let mut workers = Vec::new();
         for pod in items(&pods["items"]).iter().filter(|pod| labels.matches(pod)) {
             if pod["status"]["phase"] == "Running" && pod["metadata"]["deletionTimestamp"].is_null() {
-                workers.push(cluster.local()?.index(text(&pod["spec"]["nodeName"]))?);
+                let name = text(&pod["spec"]["nodeName"]);
+                let worker = cluster.node_names().iter().position(|each| each == name);
+                workers.push(worker.with_context(|| format!("{name} is not a worker of this drill"))?);
             }
         }
         if !workers.is_empty() {

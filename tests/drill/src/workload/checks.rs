@@ -4,32 +4,27 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use checker::ProbeSample;
 use client::json::{items, text};
-use http::Request;
-use http_body_util::{BodyExt, Limited};
-use tokio::process::Command;
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
-use transport::Body;
 
-use super::{Site, Workload};
-use crate::file::spec::{Check, ConditionCheck, ExecCheck, HttpCheck, Probe};
+use super::Workload;
+use crate::cluster::Cluster;
+use crate::file::spec::{Check, ConditionCheck, HttpCheck, Probe};
 use crate::recorder::{Recorder, wait_until};
 
 /// The default period and timeout. The timeout is that of the kubelet's probes.
 const DIRECT: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 /// The same for checks that start a client, and must outlast a change of leader.
 const THROUGH_API: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
-/// The largest body that is searched for text: more than any page meant for a probe.
-const BODY_BYTES_MAX: usize = 4 << 20;
 
 /// Makes the attempts of one probe or wait.
-pub(super) struct Checker<'a, 'w, S> {
-    workload: &'a Workload<'w, S>,
+pub(super) struct Checker<'a, 'w> {
+    workload: &'a Workload<'w>,
     check: &'a Check,
     pub(super) period: Duration,
     timeout: Duration,
@@ -58,8 +53,8 @@ pub(super) fn latest(recorder: &Recorder, probe: &str, since: u64) -> Option<Pro
     recorder.history().probes.get(probe)?.last().filter(|last| last.called >= since).cloned()
 }
 
-impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
-    pub(super) fn new(workload: &'a Workload<'w, S>, check: &'a Check) -> Self {
+impl<'a, 'w> Checker<'a, 'w> {
+    pub(super) fn new(workload: &'a Workload<'w>, check: &'a Check) -> Self {
         let (period, timeout) = match check {
             Check::Exec(_) | Check::Condition(_) | Check::Run(_) => THROUGH_API,
             _ => DIRECT,
@@ -67,7 +62,7 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
         Checker { workload, check, period, timeout, started: workload.recorder.now(), address: None }
     }
 
-    pub(super) fn of_probe(workload: &'a Workload<'w, S>, probe: &'a Probe) -> Self {
+    pub(super) fn of_probe(workload: &'a Workload<'w>, probe: &'a Probe) -> Self {
         let mut checker = Checker::new(workload, &probe.check);
         checker.period = probe.period.map_or(checker.period, |period| period.0);
         checker.timeout = probe.timeout.map_or(checker.timeout, |timeout| timeout.0);
@@ -92,18 +87,29 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
     }
 
     pub(super) async fn attempt(&mut self) -> Result<()> {
+        let Workload { site, cluster, drill, .. } = self.workload;
         let outcome = match self.check {
             Check::Http(http) => {
                 let address = self.address(http).await?;
-                timeout(self.timeout, self.http(http, address)).await
+                // A load balancer in front of the cluster would also choose the healthiest worker.
+                let worker = cluster.and_then(Cluster::healthiest_worker).context("there is no worker")?;
+                timeout(self.timeout, site.http(worker, http, address)).await
             }
-            Check::Exec(exec) => timeout(self.timeout, self.exec(exec)).await,
+            Check::Exec(exec) => timeout(self.timeout, site.exec(exec)).await,
             Check::Condition(condition) => timeout(self.timeout, self.condition(condition)).await,
-            Check::Run(command) => timeout(self.timeout, self.run(command)).await,
+            Check::Run(command) => {
+                timeout(self.timeout, site.run(command, &drill.resolve(Path::new(".")))).await
+            }
             Check::Appends(path) => return self.appends(path).await,
             Check::Up(probe) | Check::Down(probe) => return self.probe_state(probe),
         };
         outcome.unwrap_or_else(|_| bail!("no response within {:?}", self.timeout))
+    }
+
+    /// Returns the object `TYPE/NAME`.
+    async fn get(&self, object: &str, namespace: Option<&str>) -> Result<Value> {
+        let args = ["get", object, "--namespace", namespace.unwrap_or("default"), "--output", "json"];
+        Ok(serde_json::from_str(&self.workload.site.xebec(&args, "").await?)?)
     }
 
     async fn address(&mut self, http: &HttpCheck) -> Result<SocketAddr> {
@@ -111,7 +117,7 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
             return Ok(address);
         }
         let name = format!("service/{}", http.service);
-        let service = self.workload.client.get(&name, http.namespace.as_deref()).await?;
+        let service = self.get(&name, http.namespace.as_deref()).await?;
         let spec = &service["spec"];
         let port = http.port.map(u64::from).or(spec["ports"][0]["port"].as_u64());
         let (Ok(ip), Some(port)) = (text(&spec["clusterIP"]).parse(), port) else {
@@ -120,38 +126,9 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
         Ok(*self.address.insert(SocketAddr::new(ip, port.try_into()?)))
     }
 
-    async fn http(&self, http: &HttpCheck, address: SocketAddr) -> Result<()> {
-        let request = Request::get(http.path.as_deref().unwrap_or("/")).header("host", &http.service);
-        let stream = self.workload.site.connect(address).await?;
-        let response = transport::client::send_over(Box::new(stream), request.body(Body::default())?).await?;
-        let status = response.status();
-        ensure!(status.is_success() || status.is_redirection(), "HTTP status {status}");
-        if !http.contains.is_empty() {
-            let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
-            let body = body.map_err(|error| anyhow!(error))?.to_bytes();
-            ensure!(
-                String::from_utf8_lossy(&body).contains(&http.contains),
-                "the body lacks {:?}",
-                http.contains
-            );
-        }
-        Ok(())
-    }
-
-    async fn exec(&self, exec: &ExecCheck) -> Result<()> {
-        let mut args =
-            vec!["exec", &exec.pod, "--quiet", "--namespace", exec.namespace.as_deref().unwrap_or("default")];
-        if let Some(container) = &exec.container {
-            args.extend(["--container", container]);
-        }
-        args.push("--");
-        args.extend(exec.command.iter().map(String::as_str));
-        self.workload.client.run(&args, "").await.map(drop)
-    }
-
     async fn condition(&self, wanted: &ConditionCheck) -> Result<()> {
         let ConditionCheck { object: title, namespace, name, status } = wanted;
-        let object = self.workload.client.get(title, namespace.as_deref()).await?;
+        let object = self.get(title, namespace.as_deref()).await?;
         let mut conditions = items(&object["status"]["conditions"]).iter();
         let condition = conditions.find(|condition| text(&condition["type"]).eq_ignore_ascii_case(name));
         let condition = condition.with_context(|| format!("{title} has no condition {name}"))?;
@@ -168,24 +145,8 @@ impl<'a, 'w, S: Site> Checker<'a, 'w, S> {
         Ok(())
     }
 
-    async fn run(&self, words: &[String]) -> Result<()> {
-        let (program, args) = words.split_first().context("the command is empty")?;
-        let mut command = Command::new(program);
-        command.args(args).current_dir(self.workload.drill.resolve(Path::new(".")));
-        command.env("KUBECONFIG", &self.workload.client.kubeconfig).stdin(Stdio::null()).kill_on_drop(true);
-        let output = command.output().await.with_context(|| format!("failed to start {program}"))?;
-        let printed = [output.stdout, output.stderr].concat();
-        ensure!(
-            output.status.success(),
-            "{} ({})",
-            redact::text(String::from_utf8_lossy(&printed).trim()),
-            output.status
-        );
-        Ok(())
-    }
-
     async fn appends(&self, path: &Path) -> Result<()> {
-        let file = self.workload.shared_dir.join(path);
+        let file = self.workload.site.shared_dir().join(path);
         let length = || fs::metadata(&file).map_or(0, |metadata| metadata.len());
         let before = length();
         let has_grown = wait_until(self.timeout, async || length() > before).await;

@@ -12,8 +12,8 @@ use anyhow::{Result, bail, ensure};
 use client::json::text;
 use serde_json::Value;
 
-use super::Site;
 use crate::file::spec::NeverTwo;
+use crate::place::Site;
 
 /// The time from the first sign of a pod to the last.
 #[derive(Clone, Debug, Default)]
@@ -40,7 +40,7 @@ impl<'a> Holders<'a> {
         Holders { rule, records, offset: 0, runs: BTreeMap::new(), failure: None }
     }
 
-    pub(super) fn sample(&mut self, site: &impl Site, now: u64) {
+    pub(super) fn sample(&mut self, site: &dyn Site, now: u64) {
         if let Some(path) = self.records.clone() {
             if let Err(error) = self.read_records(&path, now) {
                 self.failure.get_or_insert(error);
