@@ -41,7 +41,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package generate lint check test scenarios nightly acceptance conformance e2e e2e-guest cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package generate go-modules lint check test scenarios nightly picture acceptance conformance e2e e2e-guest cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -49,7 +49,7 @@ up: build
 
 # Stops the cluster and deletes its data.
 down:
-	@tests/e2e/scripts/registry stop $(DIR)/registry
+	@[ ! -e $(DIR)/registry ] || tests/e2e/scripts/registry stop $(DIR)/registry
 	@if [ -e $(DIR) ]; then $(ENSURE_XEBEC) && $(XEBEC) down --dir $(DIR) --purge; fi
 
 build:
@@ -72,6 +72,11 @@ package:
 generate:
 	@.ci/packages api-diff
 	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream tables
+
+# Regenerates each go.mod and go.sum in tests/e2e/go from the versions in tests/e2e/scripts/upstream.
+go-modules:
+	@.ci/packages build
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream modules
 
 lint:
 	@.ci/packages build
@@ -101,6 +106,12 @@ acceptance: build
 nightly: build
 	@.ci/packages test
 	tests/e2e/scripts/nightly $(XEBEC) $(CARGO_TARGET_DIR)/nightly $(NIGHTLY_MINUTES)
+
+# Regenerates the README's picture of the simulated split-brain drill. It needs the package chromium.
+picture: build
+	$(XEBEC) sim split-brain --seed 7 --html $(CARGO_TARGET_DIR)/split-brain.html
+	chromium --headless --no-sandbox --hide-scrollbars --window-size=1200,1300 \
+	  --screenshot=docs/images/split-brain.png $(CARGO_TARGET_DIR)/split-brain.html
 
 # Upstream's conformance suite; reports go to target/conformance/. The images are local stand-ins unless
 # REAL_IMAGES=1.
