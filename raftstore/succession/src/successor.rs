@@ -81,6 +81,10 @@ impl Succession {
         for other in &round.at_endpoint {
             if own.cluster.supersedes(&other.cluster) {
                 pending.voters.extend(other.voters.iter().cloned());
+                // A running master is not lost, even if its own address is unreachable from here.
+                if !other.has_stopped {
+                    pending.stopped.remove(&other.master.address);
+                }
             }
         }
         // No former master can run at the address that this one listens on.
@@ -105,6 +109,12 @@ impl Succession {
     /// Takes in a round of a serving master of the cluster `own`, and remembers the former masters that it reveals.
     /// Returns the replies of those that are still running.
     pub fn find_running<'a>(&mut self, own: &Generation, round: &'a Round) -> Vec<(&'a Peer, &'a Reply)> {
+        // If all masters in the backup were replaced, nothing else leads to the former cluster.
+        for other in &round.at_endpoint {
+            if own.supersedes(&other.cluster) {
+                self.remember(other.voters.iter().flatten());
+            }
+        }
         let mut running = Vec::new();
         for (master, reply) in &round.replies {
             let is_running = match reply {
@@ -268,6 +278,23 @@ mod tests {
         assert_eq!(restored.1.awaited(), [3, 4, 5].map(peer).into());
         restored.tell(&mut master(5, 0, &[1, 2, 3, 4, 5]));
         assert!(restored.serves());
+    }
+
+    #[test]
+    fn only_an_earlier_cluster_at_the_endpoint_is_told() {
+        let own = master(1, 10, &[1]);
+        let mut unrelated = master(4, 0, &[4]);
+        unrelated.cluster.origin = "other".to_owned();
+        let at_endpoint = vec![master(2, 0, &[2]), master(3, 10, &[1, 3]), unrelated];
+        let mut succession = Succession {
+            supersedes: "c0".to_owned(),
+            origin: "c0".to_owned(),
+            start_revision: 10,
+            former: Vec::new(),
+            pending: None,
+        };
+        succession.find_running(&own.cluster, &Round { replies: Vec::new(), at_endpoint });
+        assert_eq!(succession.to_tell(&own), [&peer(2)]);
     }
 
     #[test]

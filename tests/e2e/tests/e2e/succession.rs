@@ -23,6 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "succession::restored_on_every_host", run: restored_on_every_host },
     Scenario { name: "succession::backup_predates_a_join", run: backup_predates_a_join },
+    Scenario { name: "succession::unknown_masters_return", run: unknown_masters_return },
     Scenario { name: "succession::ca_rotation", run: ca_rotation },
 ];
 
@@ -176,6 +177,26 @@ fn copies_and_old_backups() -> Result<()> {
     })?;
     restore(&masters, 3, &["--recovery-key", &key, "--name", "a", "--lost", "a"])?;
     let _restored = masters.spawn_beside(3, &["master", "--dir", &masters.path("d"), "--address", &spare])?;
+    [1, 2].into_iter().try_for_each(|host| expect_refusal(&masters, host, SUPERSEDED))?;
+    masters.wait_ready(3)
+}
+
+/// Masters that joined after the backup return once the restored cluster serves. Only the load balancer leads to them.
+fn unknown_masters_return() -> Result<()> {
+    let mut masters = Masters::new(4)?;
+    let [balancer, spare] = [1, 3].map(|host| masters.address(host).to_owned());
+    create_one(&mut masters)?;
+    save(&masters)?;
+    let key = recovery_key(&masters)?;
+    [1, 2].into_iter().try_for_each(|host| join(&mut masters, host, 0))?;
+    (0..3).for_each(|host| masters.kill(host));
+
+    restore(&masters, 3, &["--recovery-key", &key, "--name", "a", "--lost", "a"])?;
+    let dir = masters.path("d");
+    let command = ["master", "--dir", &dir, "--address", &spare, "--control-plane-endpoint", &balancer];
+    let _restored = masters.spawn_beside(3, &command)?;
+    masters.wait_ready(3)?;
+    spawn(&mut masters, &[1, 2])?;
     [1, 2].into_iter().try_for_each(|host| expect_refusal(&masters, host, SUPERSEDED))?;
     masters.wait_ready(3)
 }
