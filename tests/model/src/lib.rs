@@ -1,10 +1,12 @@
-//! Models that check [`store_election::Voter`] and [`fencing`] for safety, with Stateright. The counterpart in etcd is its TLA+
-//! specification, but these run the code that a member runs.
+//! Models that check [`store_election::Voter`], [`fencing`] and [`succession`], with Stateright. The counterpart in etcd is its
+//! TLA+ specification, but these run the code that a member runs.
 //!
 //! Raft itself is openraft's, and is modeled by its rules from the paper. `history` explores bootstrap, lost data
 //! directories and replacement, `lease` explores time, restarts and transfers, and `reads` explores late answers to a
 //! deposed leader. `fence` and `promises` explore fenced pods with and without a quorum, and `clones` copies of their
-//! worker. Each can be checked with one [`Rule`] left out, which must make it fail.
+//! worker. `restores` explores competing restores.
+//!
+//! Each model can be checked with one [`Rule`] left out, which must make it fail.
 
 mod clones;
 mod fence;
@@ -12,6 +14,7 @@ mod history;
 mod lease;
 mod promises;
 mod reads;
+mod restores;
 
 use std::fmt::{self, Display, Formatter};
 use std::hash::Hash;
@@ -116,6 +119,24 @@ pub enum Rule {
     PromisesGoToOneCopy,
     /// Of two halves of the witnesses, only one decides a round.
     TiesAreBroken,
+    /// A master saves the record of a successor before it confirms.
+    SuccessorIsSaved,
+    /// A master confirms to a successor only after its store has stopped.
+    ConfirmationFollowsStop,
+    /// A confirmation names the voters in the master's log, which may be newer than the backup.
+    ConfirmationNamesVoters,
+    /// A confirmation names the masters of the other successors that the master has confirmed to.
+    ConfirmationNamesRivals,
+    /// A restore in the directory of a superseded master waits for the successors on record there.
+    RestoreAwaitsKnownSuccessors,
+    /// A restore of a cluster that has never served waits for the predecessors of that cluster.
+    RestoreInheritsTheWait,
+    /// A cluster keeps telling the former masters after it has begun to serve.
+    ServingClusterKeepsTelling,
+    /// A serving cluster tells an earlier one that it finds at the virtual IP or the load balancer.
+    ClusterAtEndpointIsTold,
+    /// A master that is found running at such an address does not count as lost.
+    MasterAtEndpointIsNotLost,
 }
 
 impl Rule {
@@ -177,6 +198,18 @@ impl Rule {
         Rule::AnswersCoverOneInterval,
         Rule::StartCountsAsPromise,
     ];
+    /// The rules that [`check_restores`] depends on.
+    pub const RESTORES: [Rule; 9] = [
+        Rule::SuccessorIsSaved,
+        Rule::ConfirmationFollowsStop,
+        Rule::ConfirmationNamesVoters,
+        Rule::ConfirmationNamesRivals,
+        Rule::RestoreAwaitsKnownSuccessors,
+        Rule::RestoreInheritsTheWait,
+        Rule::ServingClusterKeepsTelling,
+        Rule::ClusterAtEndpointIsTold,
+        Rule::MasterAtEndpointIsNotLost,
+    ];
 }
 
 /// The bounds of a search.
@@ -184,7 +217,7 @@ impl Rule {
 pub struct Bounds {
     /// The number of voters.
     pub voters: usize,
-    /// The last term. The models of fenced pods have one more renewal, or one more tick.
+    /// The last term, or the number of restores. The models of fenced pods have one more renewal, or one more tick.
     pub terms: u64,
     /// The number of lost data directories, or of restarts, transfers and recorded timeouts, or of a worker's faults.
     pub faults: u8,
@@ -246,6 +279,11 @@ pub fn check_promises(bounds: Bounds) -> Outcome {
 /// Checks that two copies of a worker have permits at once only during the documented overlap.
 pub fn check_clones(bounds: Bounds) -> Outcome {
     search(clones::Clones(bounds), bounds)
+}
+
+/// Checks that a restored cluster never commits beside another, and that a split outside the assumptions ends.
+pub fn check_restores(bounds: Bounds) -> Outcome {
+    search(restores::Restores(bounds), bounds)
 }
 
 fn search<M>(model: M, bounds: Bounds) -> Outcome

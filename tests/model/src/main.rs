@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use model::{
     Bounds, Outcome, check_clones, check_fence, check_history, check_lease, check_promises, check_reads,
+    check_restores,
 };
 
 type Search = fn(Bounds) -> Outcome;
@@ -16,12 +17,13 @@ fn main() -> ExitCode {
         eprintln!("usage: model VOTERS TERMS FAULTS [MINUTES]\nVOTERS is 3 or 5. The models share MINUTES.");
         return ExitCode::from(2);
     };
-    let searches: [(&str, Search, u8); 6] = [
+    let searches: [(&str, Search, u8); 7] = [
         ("reads", check_reads, 0),
         ("fence", check_fence, *faults),
         ("promises", check_promises, *faults),
         // Each further fault multiplies the states of this model by about seven.
         ("clones", check_clones, 1.min(*faults)),
+        ("restores", check_restores, 1.min(*faults)),
         // No consensus survives the loss of a majority's data.
         ("history", check_history, (voters / 2).min(*faults)),
         ("lease", check_lease, *faults),

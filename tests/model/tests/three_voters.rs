@@ -1,7 +1,8 @@
 //! Checks the models exhaustively for three voters, and that each rule is needed.
 
 use model::{
-    Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_promises, check_reads,
+    Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_promises,
+    check_reads, check_restores,
 };
 
 /// Some rules matter only after two faults. `make acceptance` does the whole search with that many, which takes minutes.
@@ -52,4 +53,24 @@ fn promises_hold_off_fencing_only_with_every_rule() {
 fn one_copy_of_a_worker_has_permits_only_with_every_rule() {
     let bounds = Bounds { voters: 2, terms: 1, faults: 1, without: None, time: None };
     check(check_clones, bounds, &Rule::CLONES);
+}
+
+/// Each search is deep in one direction. `make acceptance` combines three voters, two restores and a fault.
+#[test]
+fn one_restored_cluster_commits_only_with_every_rule() {
+    let searches = [(1, 2, 2), (3, 2, 0), (3, 1, 2)].map(|(voters, terms, faults)| Bounds {
+        voters,
+        terms,
+        faults,
+        without: None,
+        time: None,
+    });
+    for bounds in searches {
+        let outcome = check_restores(bounds);
+        assert!(outcome.violation.is_none() && outcome.unreached.is_empty(), "{bounds:?}: {outcome}");
+    }
+    for rule in Rule::RESTORES {
+        let fails = |bounds| check_restores(Bounds { without: Some(rule), ..bounds }).violation.is_some();
+        assert!(searches.into_iter().any(fails), "nothing fails without {rule:?}");
+    }
 }
