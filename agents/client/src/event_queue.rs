@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use component_base::env;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::sync::mpsc;
@@ -79,7 +80,7 @@ impl EventQueue {
         reason: Reason,
         message: String,
     ) {
-        let item = Item { involved_object, event_type, reason, message, at: Timestamp::now() };
+        let item = Item { involved_object, event_type, reason, message, at: env::now() };
         if let Err(TrySendError::Full(Item { involved_object, reason, .. })) = self.sender.try_send(item) {
             let dropped = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
             // Log only the 1st, 2nd, 4th, 8th, ... dropped event.

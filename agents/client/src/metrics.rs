@@ -14,6 +14,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
+use component_base::env;
 use parking_lot::Mutex;
 use prometheus_client::encoding::prometheus_text;
 pub use prometheus_client::metrics::counter::Counter;
@@ -71,7 +72,7 @@ pub fn default_histogram() -> Histogram {
 
 /// Returns the current time in seconds since the Unix epoch, for `*_timestamp_seconds` gauges.
 pub fn unix_seconds() -> f64 {
-    jiff::Timestamp::now().as_duration().as_secs_f64()
+    env::now().as_duration().as_secs_f64()
 }
 
 /// Keeps a function of [`before_scrape`] registered.

@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
+use component_base::env;
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -83,7 +83,7 @@ pub async fn guard<F: Future>(
                 "{key} is set aside because {controller} repeatedly crashed, hung or ran out of memory while \
                  processing it; it is retried when it changes, or after an hour"
             );
-            recorder.record(&object, "Warning", "SetAside", &message, Timestamp::now()).await;
+            recorder.record(&object, "Warning", "SetAside", &message, env::now()).await;
         }
         return None;
     }

@@ -16,9 +16,10 @@ use client::{
     Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, catch_panic,
     event_queue, quarantine, while_held,
 };
+use cluster_probes::Mutant;
 use component_base::Backoff;
+use component_base::env;
 use http::Request;
-use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -111,7 +112,9 @@ impl Caches {
         *slot.lock() = Arc::downgrade(&state);
         populate(&state, &self.nodes, LeaderState::node_changed).await;
         populate(&state, &self.namespaces, LeaderState::namespace_changed).await;
-        populate(&state, &self.pods, LeaderState::pod_changed).await;
+        if !Mutant::SchedulerSkipsBacklog.is_active() {
+            populate(&state, &self.pods, LeaderState::pod_changed).await;
+        }
         state
     }
 }
@@ -499,7 +502,7 @@ fn reference(pod: &Pod) -> ObjectReference {
 
 /// Returns the current time in RFC 3339 with second precision.
 fn now_seconds() -> String {
-    Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    env::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 #[cfg(test)]

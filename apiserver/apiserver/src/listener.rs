@@ -16,9 +16,9 @@ use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::ResolvesServerCert;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio::net::TcpListener;
 use transport::listener::{Connection, ConnectionLimits, Connections, Listener, Shutdown};
 use transport::server::{Executor, HttpServer, Incoming};
+use transport::sockets::ListenSocket;
 
 use self::client_auth::ClientVerifier;
 use crate::filters::authentication::Peer;
@@ -168,7 +168,7 @@ impl Acceptor {
     }
 
     /// Spawns the accept loop, which runs until the server stops.
-    pub(crate) fn spawn_listener(self: &Arc<Self>, socket: TcpListener) {
+    pub(crate) fn spawn_listener(self: &Arc<Self>, socket: ListenSocket) {
         let (tasks, current, serving) = (&self.chain.server.tasks, Arc::clone(self), Arc::clone(self));
         let tls = Arc::new(move || Arc::clone(&current.tls.read().config));
         let shutdown = Shutdown { stop: tasks.stop.clone(), abort: tasks.abort.clone() };

@@ -17,8 +17,8 @@ use http::{Request, Response};
 use kinds::SharedCatalog;
 use registry::{Environment, Registry, ServiceRanges};
 use store_api::{Revision, StoreHandle};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
+use transport::sockets::{self, ListenSocket};
 
 use crate::aggregator::{Aggregator, FrontProxy};
 use crate::audit::{AbandonedRequests, AuditSink};
@@ -138,7 +138,7 @@ impl ApiServer {
         let verifier = config.tokens.verifier();
         let mut listeners = Vec::new();
         for address in config.listeners {
-            let bound = TcpListener::bind(address).await;
+            let bound = sockets::listen(address).await;
             listeners.push(bound.map_err(|source| StartError::Bind { address, source })?);
         }
         let addresses: Vec<SocketAddr> =
@@ -208,7 +208,7 @@ impl ApiServer {
     }
 
     /// Also serves on `listener`, for a socket that needs options of its own.
-    pub fn listen(&self, listener: TcpListener) {
+    pub fn listen(&self, listener: ListenSocket) {
         self.acceptor.spawn_listener(listener);
     }
 

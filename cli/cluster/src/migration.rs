@@ -13,7 +13,6 @@ use registry::SystemEnvironment;
 use registry::migration::{self, Converted, Layout};
 use store::backup::{Format, REVISION_BUMP};
 use store::{KeyValue, Revision};
-use time::OffsetDateTime;
 
 use self::encryption_config::EncryptionConfig;
 use crate::backup::backup_file::{BackupFile, Contents, ReadOptions};
@@ -155,7 +154,7 @@ impl Import<'_> {
         }
         let new_cluster = Some(NewCluster { masters: vec![first], networking: networking.clone() });
         let options = SetupOptions { name, dir: dir.to_owned(), address: None, new_cluster };
-        let (_, notes) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
+        let (_, notes) = multi_host::prepare(&options, crate::pki::now())?;
         Ok((networking, Some(created), notes.recovery_key))
     }
 }

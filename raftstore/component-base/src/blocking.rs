@@ -1,12 +1,14 @@
 //! File system calls on behalf of requests. tokio's blocking pool does not suit a file system that may hang: each
 //! retry would take another of its threads, and the runtime waits for all of them when it is dropped.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, thread};
 
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
+
+use crate::env;
 
 /// Why a [`BlockingQueue`] has no result. Each variant names the queue's resource.
 #[derive(Debug, thiserror::Error)]
@@ -55,11 +57,12 @@ impl BlockingQueue {
         let Ok(Ok(turn)) = timeout_at(deadline, self.turn.clone().acquire_owned()).await else {
             return Err(BlockingError::Busy(self.resource.clone()));
         };
-        let spawned = thread::Builder::new().name("blocking".to_owned()).spawn(move || {
+        let run = move || {
             call();
             drop(turn);
-        });
-        spawned.map(drop).map_err(|error| BlockingError::Failed(self.resource.clone(), error))
+        };
+        let spawned = env::current().spawn_thread("blocking", Box::new(run));
+        spawned.map_err(|error| BlockingError::Failed(self.resource.clone(), error))
     }
 }
 

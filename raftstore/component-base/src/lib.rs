@@ -1,5 +1,5 @@
-//! What every Xebec process needs: backoff, supervised tasks and child processes, and the size of the host.
-//! The upstream counterpart is `k8s.io/component-base`.
+//! What every Xebec process needs: its clocks and randomness, backoff, supervised tasks and child processes, and the
+//! size of the host. The upstream counterpart is `k8s.io/component-base`.
 //!
 //! # Invariants
 //! - A background job never ends or hangs silently: [`Tasks`] restarts it, and [`Health`] reports it (ADR 18).
@@ -9,6 +9,7 @@
 mod backoff;
 mod blocking;
 mod cache;
+pub mod env;
 pub mod health;
 pub mod host;
 // The client must not depend on Linux.
@@ -16,7 +17,7 @@ pub mod host;
 pub mod process;
 mod tasks;
 
-pub use backoff::Backoff;
+pub use backoff::{Backoff, with_jitter};
 pub use blocking::{BlockingError, BlockingQueue};
 pub use cache::{Cache, Keep};
 pub use health::{Health, Impact, Job, Task};

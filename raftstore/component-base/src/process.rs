@@ -15,7 +15,8 @@ use std::{io, thread};
 
 use async_trait::async_trait;
 use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
+pub use nix::sys::signal::Signal;
+use nix::sys::signal::kill;
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 pub use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -49,15 +50,40 @@ pub struct Launch {
 }
 
 /// A running process. Dropping the handle leaves the process running.
-#[derive(Debug)]
 pub struct Child {
     pid: Pid,
-    /// Cleared before the process is reaped, so that no signal reaches a later owner of its PID.
-    is_running: Arc<Mutex<bool>>,
+    send_signal: Box<dyn Fn(Signal) + Send + Sync>,
     exit: watch::Receiver<Option<String>>,
 }
 
+impl std::fmt::Debug for Child {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Child").field(&self.pid).finish()
+    }
+}
+
 impl Child {
+    /// Represents a process that the caller has started by other means. `exit` describes its end once it has ended.
+    pub fn new(
+        pid: Pid,
+        send_signal: Box<dyn Fn(Signal) + Send + Sync>,
+        exit: watch::Receiver<Option<String>>,
+    ) -> Child {
+        Child { pid, send_signal, exit }
+    }
+
+    /// `is_running` must be cleared before the process is reaped, so that no signal reaches a later owner of its PID.
+    fn of_system(pid: Pid, is_running: Arc<Mutex<bool>>, exit: watch::Receiver<Option<String>>) -> Child {
+        let send_signal = move |signal| {
+            let is_running = is_running.lock();
+            if *is_running {
+                // It fails only if the process has just exited.
+                let _ = kill(pid, signal);
+            }
+        };
+        Child::new(pid, Box::new(send_signal), exit)
+    }
+
     /// Starts a process. If this future is dropped first, the process is killed as soon as it has started.
     ///
     /// # Errors
@@ -73,7 +99,7 @@ impl Child {
     pub fn adopt(pid: Pid, exists: Box<dyn Fn() -> bool + Send>) -> io::Result<Child> {
         let (exited, exit) = watch::channel(None);
         let is_running = Arc::new(Mutex::new(true));
-        let child = Child { pid, is_running: is_running.clone(), exit };
+        let child = Child::of_system(pid, is_running.clone(), exit);
         thread::Builder::new().name("child-process".to_owned()).spawn(move || {
             while exists() {
                 if exited.is_closed() {
@@ -94,7 +120,7 @@ impl Child {
 
     /// Returns whether the process has not exited yet.
     pub fn is_running(&self) -> bool {
-        *self.is_running.lock()
+        self.exit.borrow().is_none()
     }
 
     /// Waits for the exit and describes it, such as `exit code 1` or `signal 9`. Cancel-safe.
@@ -120,11 +146,7 @@ impl Child {
     }
 
     fn signal(&self, signal: Signal) {
-        let is_running = self.is_running.lock();
-        if *is_running {
-            // It fails only if the process has just exited.
-            let _ = kill(self.pid, signal);
-        }
+        (self.send_signal)(signal);
     }
 }
 
@@ -138,7 +160,7 @@ fn run_child(launch: Launch, started: oneshot::Sender<io::Result<Child>>) {
     let pid = Pid::from_raw(process.id().cast_signed());
     let (exited, exit) = watch::channel(None);
     let is_running = Arc::new(Mutex::new(true));
-    if started.send(Ok(Child { pid, is_running: is_running.clone(), exit })).is_err() {
+    if started.send(Ok(Child::of_system(pid, is_running.clone(), exit))).is_err() {
         let _ = process.kill();
     }
     while waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR) {}

@@ -3,19 +3,19 @@
 
 use std::any::Any;
 use std::future::poll_fn;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
-use std::{io, thread};
 
-use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::backoff::Backoff;
+use crate::env;
 use crate::health::{BLOCKED_MAX, Episode, Health, Job, Task};
 
 const RESTART: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -95,20 +95,11 @@ impl Tasks {
         let task = self.health.register_until(job, self.stop.clone());
         let (alive, ended) = oneshot::channel();
         let supervised = supervise(task.clone(), start);
-        let runtime = Builder::new_current_thread().thread_name(&name).enable_all().build()?;
-        // If no thread starts, dropping the runtime here would panic in an async caller.
-        let (give, take) = std::sync::mpsc::sync_channel::<tokio::runtime::Runtime>(1);
-        let spawned = thread::Builder::new().name(name).spawn(move || {
-            if let Ok(runtime) = take.recv() {
-                runtime.block_on(supervised);
-                runtime.shutdown_background();
-            }
+        let run = async move {
+            supervised.await;
             drop(alive);
-        });
-        if let Err(unused) = give.send(runtime) {
-            unused.0.shutdown_background();
-        }
-        spawned?;
+        };
+        env::current().spawn_isolated(&name, Box::pin(run))?;
         self.tracker.spawn(watch_thread(task, ended));
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Configures and starts a member. The etcd counterparts are `embed.Config` and `embed.StartEtcd`.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -255,7 +255,7 @@ impl Builder {
         {
             return Err(Error::PlaintextNotLoopback(*address));
         }
-        self.check_not_running(&addresses)?;
+        self.check_not_running(&addresses).await?;
 
         let disk = replica::wait_for_data_dir(&self.data_dir).await?;
         let stored = store_raft::owner(&disk).await?;
@@ -329,13 +329,14 @@ impl Builder {
 
     /// Fails if a member that could rejoin finds its address in use. The process that listens there may be this
     /// same member running on another directory, which a rejoin would remove from the cluster.
-    fn check_not_running(&self, addresses: &[SocketAddr]) -> Result<(), ListenError> {
+    async fn check_not_running(&self, addresses: &[SocketAddr]) -> Result<(), ListenError> {
         if matches!(&self.topology, Topology::Static(cluster) if !cluster.may_replace_member()) {
             return Ok(());
         }
-        addresses.iter().try_for_each(|&address| {
-            TcpListener::bind(address).map(drop).map_err(|source| ListenError { address, source })
-        })
+        for &address in addresses {
+            transport::sockets::listen(address).await.map_err(|source| ListenError { address, source })?;
+        }
+        Ok(())
     }
 
     fn replica_config(&self, plan: &StartPlan) -> Result<ReplicaConfig, Error> {

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 pub use store_raft::recovery::{Plan, RecoveryError, Survivor};
-use tokio::net::TcpStream;
+use transport::connector::dial;
 
 use crate::backup::State;
 use crate::error::Error;
@@ -52,7 +52,7 @@ pub async fn plan(survivors: &[Survivor]) -> Result<Plan, RecoveryError> {
 /// Returns true if any of a member's comma-separated peer addresses accepts a TCP connection.
 pub async fn is_listening(peer_address: &str) -> bool {
     for address in peer_address.split(',') {
-        if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await {
+        if let Ok(Ok(_)) = tokio::time::timeout(PROBE_TIMEOUT, dial(address)).await {
             return true;
         }
     }

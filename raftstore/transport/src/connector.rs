@@ -1,7 +1,6 @@
 //! Outbound connections: TCP, a proxy or a tunnel, and TLS. The upstream counterpart is the dialing half of Go's
 //! `http.Transport`.
 
-use std::error::Error as _;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -12,7 +11,7 @@ use futures::future::BoxFuture;
 use http::Uri;
 use hyper::rt::ReadBufCursor;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -22,6 +21,7 @@ use tower::ServiceExt;
 use crate::Stream;
 use crate::error::{Error, describe};
 use crate::proxy::Proxies;
+use crate::sockets::{self, ConnectOptions};
 use crate::tls::{self, ClientTls, Trust};
 
 const SOCKS_PORT: u16 = 1080;
@@ -151,23 +151,17 @@ pub fn dial(address: &str) -> BoxFuture<'static, Result<Stream, Error>> {
 fn dial_with(address: &str, user_timeout: Option<Duration>) -> BoxFuture<'static, Result<Stream, Error>> {
     let address = address.to_owned();
     Box::pin(async move {
-        let failed = |reason| Error::Dial { address: address.clone(), reason };
-        let url = Uri::builder().scheme("http").authority(address.as_str()).path_and_query("/").build();
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        #[cfg(target_os = "linux")]
-        tcp.set_tcp_user_timeout(user_timeout);
-        let error = match tcp.oneshot(url.map_err(|error| failed(error.to_string()))?).await {
-            Ok(stream) => return Ok(Box::new(stream.into_inner()) as Stream),
+        let error = match sockets::connect(&address, ConnectOptions { source: None, user_timeout }).await {
+            Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
-        Err(failed(match cause.map(io::Error::kind) {
-            Some(io::ErrorKind::ConnectionRefused) => "connect: connection refused".to_owned(),
-            Some(io::ErrorKind::HostUnreachable) => "connect: no route to host".to_owned(),
-            Some(io::ErrorKind::NetworkUnreachable) => "connect: network is unreachable".to_owned(),
-            _ => describe(&error),
-        }))
+        let reason = match error.kind() {
+            io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
+            io::ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
+            io::ErrorKind::NetworkUnreachable => "connect: network is unreachable".to_owned(),
+            _ => error.to_string(),
+        };
+        Err(Error::Dial { address, reason })
     })
 }
 

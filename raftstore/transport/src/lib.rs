@@ -14,6 +14,7 @@ mod error;
 pub mod listener;
 pub mod proxy;
 pub mod server;
+pub mod sockets;
 #[cfg(test)]
 mod tests;
 pub mod tls;

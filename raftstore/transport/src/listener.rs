@@ -4,6 +4,7 @@
 mod connections;
 mod counted_stream;
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +14,6 @@ use component_base::Backoff;
 use futures::future::BoxFuture;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::connections::{ConnectionLimits, ConnectionSlot, Connections};
 use self::counted_stream::CountedStream;
 use crate::Stream;
+use crate::sockets::{self, ListenSocket};
 
 /// A TLS handshake between two loaded hosts can take seconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,9 +48,9 @@ pub struct BindError {
 }
 
 /// Binds `address`. Also returns the bound address, which differs if the port is 0.
-pub async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), BindError> {
+pub async fn bind(address: SocketAddr) -> Result<(ListenSocket, SocketAddr), BindError> {
     let failed = |source| BindError { address, source };
-    let socket = TcpListener::bind(address).await.map_err(failed)?;
+    let socket = sockets::listen(address).await.map_err(failed)?;
     let bound = socket.local_addr().map_err(failed)?;
     Ok((socket, bound))
 }
@@ -104,16 +105,16 @@ impl Listener {
     /// owns the tasks, and completes once `shutdown` has ended all of them.
     pub fn serve(
         self,
-        socket: TcpListener,
+        socket: impl Into<ListenSocket>,
         shutdown: Shutdown,
         handler: impl Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync + 'static,
     ) -> BoxFuture<'static, ()> {
-        self.serve_dyn(socket, shutdown, Arc::new(handler))
+        self.serve_dyn(socket.into(), shutdown, Arc::new(handler))
     }
 
     fn serve_dyn(
         self,
-        socket: TcpListener,
+        socket: ListenSocket,
         shutdown: Shutdown,
         handler: Arc<Handler>,
     ) -> BoxFuture<'static, ()> {
@@ -131,7 +132,7 @@ impl Listener {
 
     async fn accept(
         &self,
-        socket: TcpListener,
+        mut socket: ListenSocket,
         stop: &CancellationToken,
         handler: &Arc<Handler>,
         tasks: &mut JoinSet<()>,
@@ -141,7 +142,7 @@ impl Listener {
         let mut next_warning = Instant::now();
         loop {
             let accepted = tokio::select! {
-                accepted = socket.accept() => accepted,
+                accepted = poll_fn(|context| socket.poll_accept(context)) => accepted,
                 Some(_) = tasks.join_next() => continue,
             };
             let (stream, address) = match accepted {
@@ -183,11 +184,10 @@ impl Listener {
 
     async fn handshake(
         &self,
-        stream: TcpStream,
+        stream: Stream,
         address: SocketAddr,
         slot: Arc<ConnectionSlot>,
     ) -> io::Result<Connection> {
-        stream.set_nodelay(true)?;
         let stream = CountedStream::new(stream, Arc::clone(&slot));
         let Some(tls) = &self.tls else {
             return Ok(Connection { stream: Box::new(stream), address, certificates: Vec::new(), slot });

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component_base::{Backoff, Impact, Job, Task};
+use component_base::{Backoff, Impact, Job, Task, env};
 use endpoints::{PROJECTION_HEADER, WORKER_PROJECTION};
 use futures::AsyncBufReadExt;
 use http::HeaderValue;
@@ -191,7 +191,7 @@ impl Reflector {
 
     /// Applies watch events and advances `resource_version` until the watch ends.
     async fn watch(&self, resource_version: &mut String, task: &Task) -> Result<Infallible, ReflectorError> {
-        let mut params = WatchParams::default().timeout(fastrand::u32(WATCH_TIMEOUT_SECONDS));
+        let mut params = WatchParams::default().timeout(env::rng().u32(WATCH_TIMEOUT_SECONDS));
         params.field_selector.clone_from(&self.collection.fields);
         let request = Request::new(&self.collection.path).watch(&params, resource_version)?;
         let mut request = self.collection.with_projection(request);

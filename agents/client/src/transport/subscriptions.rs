@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use component_base::Backoff;
+use component_base::env;
 use endpoints::leader::{Announcement, LEADER_PATH, Leader, WATCH_QUERY};
 use http::{Request, Uri};
 use http_body_util::BodyExt;
@@ -96,7 +97,7 @@ impl Subscriptions {
             Heard::Nothing | Heard::Ended => 0,
         });
         let nodes = counts.max().unwrap_or(0).min(SPREAD_NODES_MAX);
-        SPREAD_PER_NODE.mul_f64(nodes as f64 * fastrand::f64())
+        SPREAD_PER_NODE.mul_f64(nodes as f64 * env::rng().f64())
     }
 
     /// Returns whether the subscription to `master` has broken.

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use component_base::env;
 use client::kube::Client;
 use client::{HeldLease, ObjectKey, Recorder, catch_panic, quarantine, while_held};
 use jiff::Timestamp;
@@ -113,7 +114,7 @@ impl Term {
             self.queue.add_after(key.clone(), CACHE_POLL_INTERVAL);
             return;
         }
-        let now = Timestamp::now();
+        let now = env::now();
         let Some(plan) = try_plan(self.controller.as_ref(), key, now) else {
             tracing::error!(controller = self.controller.name(), %key, "planning panicked; retrying");
             self.queue.retry(key.clone());

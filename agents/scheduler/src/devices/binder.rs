@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use component_base::env;
 use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::api::resource::v1::{
@@ -21,10 +22,8 @@ use client::kube::{self, Client, ResourceExt};
 use client::resource_claims::{self as claims, FINALIZER};
 use client::{Informer, Informers, ObjectKey};
 use component_base::Backoff;
-use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use uuid::Uuid;
 
 use super::error::DeviceError;
 use super::filter::{PodDevices, Readiness, readiness};
@@ -162,7 +161,7 @@ impl DeviceBinder {
             Ok(Inventory::new(&self.caches.slices.list(), self.caches.rules.list(), allocated))
         };
         let find_claim = |name: &str| self.caches.claims.get(&ObjectKey::new(&namespace, name));
-        PodDevices::new(pod.clone(), find_claim, self.caches.classes.list(), inventory, Timestamp::now())
+        PodDevices::new(pod.clone(), find_claim, self.caches.classes.list(), inventory, env::now())
     }
 
     /// Allocates the claims of a pod for a feasible node, and reserves them.
@@ -188,7 +187,7 @@ impl DeviceBinder {
         for (claim, allocation) in assignment.allocations.iter().cloned() {
             all.push(self.allocate(pod, claim, allocation).await?);
         }
-        Ok(all.iter().map(|claim| readiness(claim, Timestamp::now())).max().unwrap_or(Readiness::Ready))
+        Ok(all.iter().map(|claim| readiness(claim, env::now())).max().unwrap_or(Readiness::Ready))
     }
 
     async fn allocate(
@@ -212,10 +211,10 @@ impl DeviceBinder {
             claim = Arc::new(patch_metadata(&self.client, &claim, patch).await?);
         }
         let claim = observed(&self.caches.claims, claim).await;
-        allocation.allocation_timestamp = Some(Time(Timestamp::now()));
+        allocation.allocation_timestamp = Some(Time(env::now()));
         let results = allocation.devices.iter_mut().flat_map(|devices| devices.results.iter_mut().flatten());
         for share in results.filter(|result| result.consumed_capacity.is_some()) {
-            share.share_id = Some(Uuid::new_v4().to_string());
+            share.share_id = Some(uuid::Builder::from_random_bytes(env::rng().u128(..).to_le_bytes()).into_uuid().to_string());
         }
         let mut patch = claims::reserve_patch(&claim, pod);
         patch["status"]["allocation"] = json!(allocation);

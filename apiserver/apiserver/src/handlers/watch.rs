@@ -9,11 +9,11 @@ use apimachinery::selector::FieldSelector;
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path};
 use axum::body::Body;
 use bytes::Bytes;
+use component_base::env;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use http::Response;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
-use jiff::Timestamp;
 use registry::options::{WatchFrom, WatchOptions, parse_resource_version};
 use registry::watch::BOOKMARK_INTERVAL;
 use registry::{ApiWatch, ListOptions, ReadAt, WatchEvent};
@@ -193,7 +193,7 @@ fn encode_events(
     async fn next_line(mut state: Box<State>) -> Option<(Chunk, Option<Box<State>>)> {
         let event = state.source.next().await?;
         state.metrics.watch_events.inc();
-        state.encoder.set_now(Timestamp::now());
+        state.encoder.set_now(env::now());
         let encoded = match event {
             Ok(event) => state.encoder.event(&event, state.is_first).await,
             Err(error) => Err(error),

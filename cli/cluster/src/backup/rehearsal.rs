@@ -8,7 +8,6 @@ use anyhow::{Context, Result, ensure};
 use futures::future::LocalBoxFuture;
 use store::Revision;
 use store::backup::Backup;
-use time::OffsetDateTime;
 
 use crate::backup::cluster_keys::{ClusterKeys, is_cluster_dir};
 use crate::backup::restore::{NewClusterDir, Options, install};
@@ -49,7 +48,7 @@ pub fn restore<'a>(
             address: None,
             new_cluster: Some(NewCluster { masters: vec![master], networking }),
         };
-        multi_host::prepare(&setup, OffsetDateTime::now_utc())?;
+        multi_host::prepare(&setup, crate::pki::now())?;
         let (start, _) = install(backup, dir, options).await?;
         let mut config = SharedConfig::read(&shared)?;
         (config.is_rehearsal, config.succession) = (true, None);

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use component_base::env;
 use anyhow::{Context, Result, ensure};
 use auth::{BootstrapToken, JoinToken};
 use base64::Engine;
@@ -127,7 +128,7 @@ impl MasterJoinResponse {
                 files.insert(name, STANDARD.encode(content));
             }
         }
-        Ok(MasterJoinResponse { cluster, endpoint, has_node, time: Timestamp::now(), files })
+        Ok(MasterJoinResponse { cluster, endpoint, has_node, time: env::now(), files })
     }
 }
 

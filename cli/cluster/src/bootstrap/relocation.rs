@@ -13,7 +13,6 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::{LocalBoxFuture, join_all, select_ok};
 use store::remote::RemoteCluster;
 use store::{ANONYMOUS, Store, recovery};
-use time::OffsetDateTime;
 use tokio::net::TcpSocket;
 
 use crate::bootstrap::endpoint::Endpoint;
@@ -47,7 +46,7 @@ pub fn relocate<'a>(
         let shared = multi_host::shared_dir(dir);
         let mut cluster = SharedConfig::read(&shared)?;
         cluster.relocate(name, address)?;
-        let client = Client::new(&shared, cluster.networking.api_port, OffsetDateTime::now_utc())?;
+        let client = Client::new(&shared, cluster.networking.api_port, crate::pki::now())?;
         let change = Change { dir, name, previous, address, cluster: &cluster, client };
         change.apply().await.with_context(|| format!("{name} cannot move from {previous} to {address}"))?;
         cluster.write(&shared)

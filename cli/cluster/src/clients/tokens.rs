@@ -1,6 +1,7 @@
 //! Creates, lists and deletes join tokens, for `xebec token`. Those of workers are bootstrap token Secrets, as in
 //! kubeadm; those of masters have an endpoint of their own.
 
+use component_base::env;
 use anyhow::{Context, Result, bail, ensure};
 use auth::JoinToken;
 use base64::Engine;
@@ -71,7 +72,7 @@ pub fn create(
             let expiration = match ttl.unwrap_or(WORKER_TTL) {
                 SignedDuration::ZERO => None,
                 ttl if ttl.is_negative() => bail!("--ttl {ttl} must not be negative"),
-                ttl => Some(Timestamp::now().checked_add(ttl).context("--ttl is too long")?),
+                ttl => Some(env::now().checked_add(ttl).context("--ttl is too long")?),
             };
             admin.store_join_token(&token, expiration).await.context("failed to store the token")?;
         }

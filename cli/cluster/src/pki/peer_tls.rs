@@ -24,7 +24,7 @@ pub fn issued(pki: &Path, id: MemberId, address: IpAddr, renewed_with: &[PathBuf
     let paths = [&[pki.join("peer-ca.crt"), pki.join("peer-ca.key")], renewed_with].concat();
     let pki = pki.to_owned();
     Ok(dynamic(Reloading::load(paths, move |pem| {
-        let pair = issue_peer_certificate(&pki, id, address, OffsetDateTime::now_utc())?;
+        let pair = issue_peer_certificate(&pki, id, address, crate::pki::now())?;
         from_pem(&pem[0], &pair.cert, &pair.key)
     })?))
 }

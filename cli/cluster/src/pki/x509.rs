@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
+use cluster_probes::Mutant;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -150,7 +151,8 @@ impl CertificateAuthority {
     /// `lifetime`. It is valid at any earlier time, so it is only for those who hold this CA's key anyway.
     pub fn issue(&self, subject: &Subject, lifetime: Duration, now: OffsetDateTime) -> Result<CertKeyPair> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let draft = leaf(subject, ALWAYS..now + lifetime)?.signed_by(&key, &self.issuer)?;
+        let start = if Mutant::CertificatesDatedAtStart.is_active() { now - BACKDATE } else { ALWAYS };
+        let draft = leaf(subject, start..now + lifetime)?.signed_by(&key, &self.issuer)?;
         Ok(CertKeyPair { cert: self.finish(&draft)?, key: key.serialize_pem() })
     }
 
@@ -218,7 +220,7 @@ pub fn generate_ca(common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair
 }
 
 /// Returns a self-signed CA with the given key.
-pub(crate) fn ca_with_key(key: &KeyPair, common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair> {
+pub fn ca_with_key(key: &KeyPair, common_name: &str, now: OffsetDateTime) -> Result<CertKeyPair> {
     let mut params = ca_params(now);
     params.distinguished_name = distinguished_name(common_name, None);
     Ok(CertKeyPair { cert: params.self_signed(key)?.pem(), key: key.serialize_pem() })
@@ -378,7 +380,7 @@ pub(crate) fn verify(
 pub fn ensure_signed(cert: &Path, ca: &Path) -> Result<()> {
     let read =
         |path: &Path| certificates(&files::read_to_string(path)?).with_context(|| path.display().to_string());
-    verify(&read(cert)?, read(ca)?, OffsetDateTime::now_utc().unix_timestamp()).with_context(|| {
+    verify(&read(cert)?, read(ca)?, crate::pki::now().unix_timestamp()).with_context(|| {
         format!(
             "{} is not a valid certificate for the CA {}; copy both files again from the same cluster \
              (`xebec up` replaces invalid certificates when it starts)",

@@ -225,7 +225,7 @@ impl DiskFile for RealFile {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    TokioRuntime::spawn_blocking(work).await?
+    component_base::env::disk_operation(work).await?
 }
 
 fn is_out_of_descriptors(error: &io::Error) -> bool {

@@ -7,24 +7,24 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::connections::ConnectionSlot;
+use crate::Stream;
 
 /// A socket that fails once its slot has been given to another connection.
 pub(super) struct CountedStream {
-    socket: TcpStream,
+    socket: Stream,
     displaced: Pin<Box<WaitForCancellationFutureOwned>>,
     _slot: Arc<ConnectionSlot>,
 }
 
 impl CountedStream {
-    pub(super) fn new(socket: TcpStream, slot: Arc<ConnectionSlot>) -> CountedStream {
+    pub(super) fn new(socket: Stream, slot: Arc<ConnectionSlot>) -> CountedStream {
         CountedStream { socket, displaced: Box::pin(slot.displaced.clone().cancelled_owned()), _slot: slot }
     }
 
-    fn socket(self: Pin<&mut Self>, context: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
+    fn socket(self: Pin<&mut Self>, context: &mut Context<'_>) -> io::Result<Pin<&mut Stream>> {
         let this = self.get_mut();
         match this.displaced.as_mut().poll(context) {
             Poll::Ready(()) => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "too many connections")),

@@ -10,15 +10,14 @@ use futures::FutureExt;
 use h2::client::{Builder, ResponseFuture, SendRequest};
 use h2::{Ping, PingPong};
 use http::{HeaderValue, Request, Uri, header};
-use socket2::SockRef;
 use store_api::MemberId;
 use store_api::transfer::transfer_time;
 use store_env::PeerCallError;
 use store_env::net::SILENCE_TIMEOUT;
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::AbortHandle;
 use tonic::Status;
 use transport::Stream;
+use transport::sockets::{self, ConnectOptions};
 
 use crate::transport::backlog::Backlog;
 use crate::transport::grpc::message::{Call, PATH, ReceiveError, Reply, framed, received};
@@ -82,19 +81,15 @@ impl Connection {
             .await
             .map_err(|_| timed_out(CONNECT_TIMEOUT))?
             .map_err(|error| failed(&error))?;
-        stream.set_nodelay(true).map_err(|error| failed(&error))?;
-        // Only the kernel can tell a thin link from a dead one, because it sees every acknowledged packet.
-        SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_TIMEOUT)).map_err(|error| failed(&error))?;
         let secure = async {
             let (tls, name) = match auth {
-                PeerAuth::Plain => return Ok(Box::new(stream) as Stream),
+                PeerAuth::Plain => return Ok(stream),
                 PeerAuth::Member(tls) if to != ANONYMOUS => (tls, server_name(to)),
                 PeerAuth::Member(tls) | PeerAuth::Ca(tls) => {
                     (tls, host_name(address).map_err(|error| failed(&error))?)
                 }
             };
-            let secured =
-                transport::tls::handshake(tls.configs().client.clone(), name, Box::new(stream)).await;
+            let secured = transport::tls::handshake(tls.configs().client.clone(), name, stream).await;
             secured.map_err(|error| failed(&format_args!("TLS handshake failed: {}", tls_failure(&error))))
         };
         let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, secure)
@@ -172,18 +167,17 @@ impl Connection {
 
 /// Opens a TCP connection. Between loopback addresses, the kernel would send every member's traffic from
 /// 127.0.0.1; binding to `from` lets a firewall rule (`xebec drill cut`) tell the members apart.
-async fn dial(from: Option<IpAddr>, address: &str) -> std::io::Result<TcpStream> {
-    match (from, address.parse()) {
+async fn dial(from: Option<IpAddr>, address: &str) -> std::io::Result<Stream> {
+    let source = match (from, address.parse()) {
         (Some(IpAddr::V4(from)), Ok(SocketAddr::V4(to)))
             if from.is_loopback() && from != Ipv4Addr::LOCALHOST && to.ip().is_loopback() =>
         {
-            let socket = TcpSocket::new_v4()?;
-            socket.set_reuseaddr(true)?;
-            socket.bind((from, 0).into())?;
-            socket.connect(to.into()).await
+            Some(from.into())
         }
-        _ => TcpStream::connect(address).await,
-    }
+        _ => None,
+    };
+    // Only the kernel can tell a thin link from a dead one, because it sees every acknowledged packet.
+    sockets::connect(address, ConnectOptions { source, user_timeout: Some(SILENCE_TIMEOUT) }).await
 }
 
 /// Reads the reply to a call.
