@@ -5,7 +5,7 @@
 pub(crate) mod child;
 mod gateway;
 mod metrics;
-mod protocol;
+pub(crate) mod protocol;
 mod supervisor;
 
 use std::collections::BTreeSet;
@@ -25,9 +25,9 @@ use controllers::kubernetes_service;
 use gateway::Gateway;
 use metrics::ControllerMetrics;
 use store::{Member, StoreHandle};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::host::MasterHost;
 use crate::join_endpoint::master_names;
 use crate::loopback::Loopback;
 use crate::{events, readiness};
@@ -50,19 +50,21 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DEFAULT_MEMORY_LIMIT_MIN: u64 = 512 << 20;
 
 /// Returns the default memory limit of the controller process: a quarter of the usable memory.
-pub(crate) fn default_memory_limit() -> u64 {
-    (Host::detect().memory_bytes / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
+pub(crate) fn default_memory_limit(size: Host) -> u64 {
+    (size.memory_bytes / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
 }
 
 /// Starts the scheduler and the controllers, and the jobs that inform them. Every master keeps their informer
-/// caches warm, but they only act on the master that holds the leader lease. The current runtime serves their
-/// requests.
+/// caches warm, but they only act on the master that holds the leader lease.
 pub(crate) fn start(
+    host: Arc<dyn MasterHost>,
     settings: Settings,
     server: &ApiServer,
     store: &StoreHandle,
     tasks: &Tasks,
 ) -> Result<()> {
+    let runtime = host.agents_runtime();
+    let _context = runtime.enter();
     let pki = &settings.master.pki;
     let trusted = api_bundle(pki)?;
     let ca = Reloading::load(vec![pki.join("ca.crt"), pki.join("ca.key")], |pem| {
@@ -106,8 +108,7 @@ pub(crate) fn start(
     let (report, reports) = watch::channel(String::new());
     server.add_metrics(Arc::new(ControllerMetrics { view: view.clone(), reports }));
     let gateway = Gateway::new(server, view.subscribe(), report, tasks.health().register(INFORMERS));
-    let runtime = Handle::current();
-    let supervisor = Supervisor { settings, ca, store: store.clone(), gateway, runtime, view };
+    let supervisor = Supervisor { settings, ca, store: store.clone(), gateway, host, view };
     Ok(tasks.spawn_isolated(supervisor::JOB, move |task| supervisor.clone().run(task))?)
 }
 
@@ -138,14 +139,12 @@ fn held_lease(store: &StoreHandle) -> Option<HeldLease> {
     Some(HeldLease { term: lease.term.0, since_resource_version: lease.since_revision.0 })
 }
 
-/// Returns the lease under which the controllers act, given the one `before`. Their writes are fenced by its term, so
-/// they ride out a lapse for as long as this member still counts as the leader of that term.
+/// Returns the lease under which the controllers act, given the one `before`.
 fn acting_lease(store: &StoreHandle, before: Option<HeldLease>) -> Option<HeldLease> {
-    if let Some(held) = held_lease(store) {
-        return Some(held);
-    }
-    let (before, status) = (before?, store.status());
-    (status.term.0 == before.term && status.leader == Some(status.id)).then_some(before)
+    let held = held_lease(store);
+    let status = store.status();
+    let leading_term = (status.leader == Some(status.id)).then_some(status.term.0);
+    client::leader_election::acting_lease(before, held, leading_term)
 }
 
 /// Publishes on `sender` whether this member holds the leader lease. Returns when `changes` is closed.
@@ -184,7 +183,7 @@ async fn update_view(
         let (ready_masters, master_names) =
             (ready.borrow_and_update().clone(), master_names(&store, &tls_sans));
         view.send_modify(|view| {
-            view.lease = held.map(|held| (held.term, held.since_resource_version));
+            view.lease = held;
             (view.ready_masters, view.master_names) = (ready_masters, master_names);
         });
         let changed = tokio::select! {

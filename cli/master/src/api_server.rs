@@ -24,7 +24,6 @@ use registry::{ServiceRanges, SystemEnvironment};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use store::Store;
-use time::OffsetDateTime;
 
 use crate::backups::Backups;
 use crate::certificates_endpoint::CertificatesHandler;
@@ -133,7 +132,7 @@ pub(crate) async fn start_api_server(
             backup_status,
         ],
         nodes: Some(Arc::new(KubeletDialer::new(config)?)),
-        front_proxy: Some(front_proxy::issue(&config.pki, OffsetDateTime::now_utc())?),
+        front_proxy: Some(front_proxy::issue(&config.pki, cluster::pki::now())?),
         audit,
         health: health.clone(),
         limits,
@@ -148,7 +147,7 @@ pub(crate) async fn start_api_server(
 pub(crate) fn follow_cas(server: Arc<ApiServer>, pki: &Path) -> Result<Reloading<()>> {
     let pki = pki.to_owned();
     Reloading::load(vec![pki.join("ca.crt")], move |bundle| {
-        let front_proxy = front_proxy::issue(&pki, OffsetDateTime::now_utc())?;
+        let front_proxy = front_proxy::issue(&pki, cluster::pki::now())?;
         Ok(server.set_trust(x509::issuing_cas(certificates(&bundle[0])?), front_proxy)?)
     })
 }

@@ -13,8 +13,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use apiserver::{AuditPolicy, AuditSink};
 use async_trait::async_trait;
-use component_base::{BlockingQueue, Impact, Job, Task, Tasks};
-use jiff::Timestamp;
+use component_base::{BlockingQueue, Impact, Job, Task, Tasks, env};
 use serde_json::Value;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -141,7 +140,7 @@ impl LogFile {
 
     /// Renames the current file to include a timestamp and opens a new one.
     fn rotate(&mut self) -> io::Result<()> {
-        let stamp = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%S%.3f").to_string();
+        let stamp = env::now().strftime("%Y-%m-%dT%H-%M-%S%.3f").to_string();
         let (stem, extension) = self.name_parts();
         let mut rotated = self.path.with_file_name(format!("{stem}-{stamp}{extension}"));
         let mut count = 1;
@@ -186,7 +185,7 @@ impl LogFile {
         // The timestamp in the name makes the sort chronological.
         rotated.sort();
         rotated.reverse();
-        let now = SystemTime::now();
+        let now = SystemTime::from(env::now());
         for (index, (_, path, modified)) in rotated.iter().enumerate() {
             let too_many = self.limits.backups > 0 && index >= self.limits.backups;
             let age = now.duration_since(*modified).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! A master's part in backups: the schedule, and the endpoints behind `xebec snapshot`.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,23 +11,24 @@ use apiserver::{Extension, ExtensionHandler};
 use async_trait::async_trait;
 use bytes::Bytes;
 use cluster::backup::location::Location;
-use cluster::backup::recovery_key::{Recipient, SERVICE_FILE, STORE_KEY};
+use cluster::backup::recovery_key::{Recipient, STORE_KEY};
+use cluster::backup::sealed;
 use cluster::backup::series::Series;
-use cluster::backup::{sealed, uncollected_key};
 use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::clients::backups::{
     BACKUP_STATUS_PATH, BackupStatus, RECOVERY_KEY_PATH, SNAPSHOT_PATH, SnapshotStarted,
 };
-use cluster::files;
 use cluster::flags::backup::BackupArgs;
-use component_base::{Backoff, BlockingQueue, Impact, Job, Task, Tasks};
+use component_base::{Backoff, BlockingQueue, Impact, Job, Task, Tasks, env};
 use futures::stream::{self, BoxStream, StreamExt};
 use serde_json::{Value, json};
 use store::backup::BackupSource;
 use store::{Client, Compare, LogIndex, Op, Revision, Store, Txn};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::host::MasterHost;
 
 /// The delay before the first backup, and before a failed one is retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -56,8 +57,6 @@ pub(crate) struct Backups {
     store: Client,
     pki: PathBuf,
     pki_files: BlockingQueue,
-    /// The file that remembers an uncollected recovery key.
-    key_marker: PathBuf,
     series: Series,
     interval: Duration,
     /// Whether all masters write to the same place, so that only the leader lease holder does.
@@ -77,7 +76,6 @@ impl Backups {
             store: store.client(),
             pki: config.pki.clone(),
             pki_files: cluster::pki::access_queue(&config.pki),
-            key_marker: config.dir.join("uncollected-recovery-key.json"),
             is_shared: cluster_dir.cluster().exists() || matches!(dir, Location::S3 { .. }),
             series: Series { dir, cluster: config.cluster_id.clone(), keep: args.backup_retention.into() },
             // A rehearsal's backups would pass for the newest ones of the original cluster.
@@ -97,20 +95,28 @@ impl Backups {
     }
 
     /// Starts the job that publishes the first recovery key, and then takes backups when they are due.
-    pub(crate) fn start(self: Arc<Self>, tasks: &Tasks) -> io::Result<()> {
+    pub(crate) fn start(
+        self: Arc<Self>,
+        host: Arc<dyn MasterHost>,
+        config: MasterConfig,
+        tasks: &Tasks,
+    ) -> io::Result<()> {
         let backups = self.clone();
-        tasks.spawn_isolated(KEY_JOB, move |task| backups.clone().watch_recovery_key(task))?;
+        tasks.spawn_isolated(KEY_JOB, move |task| {
+            backups.clone().watch_recovery_key(host.clone(), config.clone(), task)
+        })?;
         tasks.spawn_isolated(JOB, move |task| self.clone().run(task))
     }
 
     /// Reports the recovery key that this master has left in memory, until it is collected or lost.
-    async fn watch_recovery_key(self: Arc<Self>, task: Task) {
+    async fn watch_recovery_key(
+        self: Arc<Self>,
+        host: Arc<dyn MasterHost>,
+        config: MasterConfig,
+        task: Task,
+    ) {
         loop {
-            let observed =
-                files::read_to_string(Path::new("/proc/sys/kernel/random/boot_id")).and_then(|boot| {
-                    uncollected_key::observe(Path::new(SERVICE_FILE), &self.key_marker, boot.trim())
-                });
-            if let Some(key) = task.report(observed) {
+            if let Some(key) = task.report(host.uncollected_key(&config)) {
                 let is_waiting = key.as_ref().is_some_and(|key| !key.lost);
                 self.status.send_modify(|status| status.uncollected_key = key);
                 if !is_waiting {
@@ -162,7 +168,7 @@ impl Backups {
         if self.is_shared && !self.store.handle().leader_lease().is_some_and(|lease| lease.is_self) {
             return Ok(self.interval.min(CHECK_INTERVAL));
         }
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
+        let now = SystemTime::from(env::now()).duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         // A backup from the future, by a clock that was wrong, must not suspend the schedule.
         let latest = now + CHECK_INTERVAL.as_secs();
         let newest = self.series.list(latest).await?.into_iter().rfind(|(time, _)| *time <= latest);

@@ -20,7 +20,6 @@ use component_base::BlockingQueue;
 use futures::future::join_all;
 use serde_json::Value;
 use store::StoreHandle;
-use time::OffsetDateTime;
 
 use crate::kubelet_dialer::KubeletDialer;
 
@@ -95,7 +94,7 @@ impl CertificatesHandler {
 
 /// Changes the files as requested, and describes them.
 fn apply(config: &MasterConfig, request: Request) -> Result<Report> {
-    let (pki, now) = (&config.pki, OffsetDateTime::now_utc());
+    let (pki, now) = (&config.pki, cluster::pki::now());
     let mut host = HostCertificates::load(pki.parent().context("the PKI directory has no parent")?)?;
     // The masters of `xebec up` share a directory, but each one handles its own certificates.
     host.masters = vec![config.dir.clone()];

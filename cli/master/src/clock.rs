@@ -9,10 +9,10 @@ use anyhow::{Context, Result};
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::pki::cluster_cas::api_bundle;
 use cluster::pki::reloading::Reloading;
-use component_base::{Impact, Job, Task, Tasks};
+use component_base::{Impact, Job, Task, Tasks, env};
 use futures::future::join_all;
 use http::Request;
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use store::{Client, Member, MemberKind};
 use transport::tls::{ClientTls, Trust};
 use transport::{Body, Connector, Route};
@@ -114,7 +114,7 @@ async fn measure(master: &Member, ca: String) -> Result<(&Member, SignedDuration
     let response = tokio::time::timeout(TIMEOUT, http.request(request)).await??;
     let date = response.headers().get(http::header::DATE).context("the response has no date")?;
     let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date.as_bytes())?;
-    Ok((master, SignedDuration::from_secs(date.as_second() - Timestamp::now().as_second())))
+    Ok((master, SignedDuration::from_secs(date.as_second() - env::now().as_second())))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use component_base::env;
 use http::{Method, StatusCode};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -91,7 +92,7 @@ pub(crate) async fn record(api: Loopback, store: StoreHandle, ready: watch::Rece
             (!address.is_loopback()).then(|| (member.name, ready.borrow().contains(&address)))
         });
         for (master, change) in tracker.observe(&lease.holder.name, lease.term.0, masters.collect()) {
-            pending.push_back(event(&master, change, &lease.holder.name, Timestamp::now()));
+            pending.push_back(event(&master, change, &lease.holder.name, env::now()));
         }
         pending.drain(..pending.len().saturating_sub(PENDING_MAX));
         while let Some(event) = pending.front() {

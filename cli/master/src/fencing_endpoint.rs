@@ -6,6 +6,8 @@ use std::sync::{Mutex, MutexGuard};
 use apimachinery::ApiError;
 use apiserver::ExtensionHandler;
 use async_trait::async_trait;
+use cluster_probes::Mutant;
+use component_base::env;
 use fencing::{Answer, Holder, OnlyMaster, Promises, Question, Sightings, Timing, Voters};
 use serde_json::Value;
 use store::{MemberKind, StoreHandle};
@@ -29,7 +31,7 @@ struct State {
 
 impl FencingHandler {
     pub(crate) fn new(store: StoreHandle, cluster_id: String) -> FencingHandler {
-        let promises = Promises::after_start(fencing::now());
+        let promises = Promises::after_start(env::boot_time());
         let state = State { all: promises, unattributed: promises, nodes: BTreeMap::new() };
         FencingHandler { store, cluster_id, state: Mutex::new(state) }
     }
@@ -38,8 +40,8 @@ impl FencingHandler {
     pub(crate) fn observe(&self, node: &str, holder: Option<Holder>) {
         let mut state = self.lock();
         let sightings = state.nodes.entry(node.to_owned()).or_default();
-        sightings.observe(holder, fencing::now());
-        if sightings.is_obsolete(TIMING, fencing::now()) {
+        sightings.observe(holder, env::boot_time());
+        if sightings.is_obsolete(TIMING, env::boot_time()) {
             state.nodes.remove(node);
         }
     }
@@ -54,7 +56,7 @@ impl FencingHandler {
         let voters: Voters = voters.map(|(member, _)| (member.id.0, member.client_url)).collect();
         let only_master = if voters.len() == 1 { self.position() } else { None };
         let mut state = self.lock();
-        let now = fencing::now();
+        let now = env::boot_time();
         let mut answer = Answer {
             member: status.id.0,
             voters,
@@ -88,7 +90,7 @@ impl FencingHandler {
             }
             (Question::Status | Question::Promise | Question::PromiseTo(_), _) => {}
         }
-        if answer.is_promise {
+        if answer.is_promise && !Mutant::PromiseForgotten.is_active() {
             state.all.promise(now);
             answer.quiet_for = state.all.quiet_for(now);
         }

@@ -1,4 +1,4 @@
-//! A master process: a store member, an API server, and the components around them. [`run`] starts and stops them.
+//! A master process: a store member, an API server, and the components around them. [`serve`] starts and stops them.
 //! The counterparts are `cmd/kube-apiserver/app` and k3s's `pkg/server`.
 //!
 //! # Invariants
@@ -22,9 +22,10 @@ mod fencing_endpoint;
 mod flags;
 mod front_proxy;
 mod history_expiry;
-mod host_firewall;
+mod host;
 mod join_endpoint;
 mod kubelet_dialer;
+mod linux;
 mod loopback;
 mod master_tokens;
 mod member_endpoint;
@@ -32,16 +33,19 @@ mod node;
 mod node_renewal;
 mod readiness;
 mod rehearsal;
-mod runtimes;
 mod secrets_encryption;
 mod server;
 mod standalone;
 mod succession;
 mod virtual_ip;
 
-pub use agents::child::run as run_controllers;
+pub use agents::child::serve as serve_controllers;
+pub use agents::protocol::Settings as ControllerSettings;
 pub use csr_signer::CsrSigner;
 pub use flags::identity::{Identity, IdentityArgs};
 pub use flags::limits::LimitArgs;
+pub use host::{ControllerProcess, MasterHost, VirtualIpMechanism};
+pub use linux::controller_process::run as run_controllers;
+pub use linux::run;
 pub use loopback::Loopback;
-pub use server::{AuditLogArgs, MasterArgs, run};
+pub use server::{AuditLogArgs, Ending, MasterArgs, serve};

@@ -11,6 +11,7 @@ use auth::{Authenticated, BootstrapToken, TokenAuthenticator, UserInfo};
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::master_join::{STORE_PREFIX, TokenInfo, TokenRequest, parse_credential};
 use cluster::bootstrap::multi_host;
+use component_base::env;
 use jiff::{SignedDuration, Timestamp};
 use registry::store_errors::{read_error, write_error};
 use serde::{Deserialize, Serialize};
@@ -79,7 +80,7 @@ impl MasterTokens {
                 "a master token must expire: set --ttl to at most {TTL_MAX:#}"
             )));
         }
-        let now = Timestamp::now();
+        let now = env::now();
         let (expired, valid): (Vec<_>, Vec<_>) =
             self.list().await?.into_iter().partition(|it| it.expiration <= now);
         if valid.len() >= TOKENS_MAX {
@@ -114,7 +115,7 @@ impl MasterTokens {
         let kv = self.store.get(key(&token.id)).await.map_err(|error| read_error(&error))?;
         let found = kv.and_then(|kv| Some((Record::decode(&kv)?, kv)));
         found
-            .filter(|(record, _)| record.admits(&token.secret, claim, Timestamp::now()))
+            .filter(|(record, _)| record.admits(&token.secret, claim, env::now()))
             .ok_or_else(ApiError::unauthorized)
     }
 

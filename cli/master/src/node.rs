@@ -20,7 +20,6 @@ use http::Method;
 use nix::sys::signal::{Signal, kill};
 use serde_json::json;
 use store::StoreHandle;
-use time::OffsetDateTime;
 
 use crate::join_endpoint::{node_response, node_subject};
 use crate::loopback::Loopback;
@@ -57,7 +56,7 @@ pub(crate) fn start(
     worker_join::ensure_same_name(dir, &name)?;
     let ca = CertificateAuthority::load(&config.pki, "ca")?;
     let describe = |certificate| node_response(config, store, &ca, certificate);
-    worker_join::save_colocated(dir, &ca, &node_subject(&name), describe, OffsetDateTime::now_utc())?;
+    worker_join::save_colocated(dir, &ca, &node_subject(&name), describe, cluster::pki::now())?;
 
     let servers: Vec<&str> = config.members.iter().map(|member| member.client_url.as_str()).collect();
     let mut args = vec![

@@ -18,7 +18,6 @@ use jiff::Timestamp;
 use registry::{codec, keys, store_errors};
 use serde_json::Value;
 use store::{Consistency, KeyRange, Range, StoreHandle};
-use time::OffsetDateTime;
 
 use crate::join_endpoint::{check_name, master_names, node_subject};
 
@@ -79,7 +78,7 @@ impl ExtensionHandler for NodeRenewal {
         let barrier = self.store.barrier(Consistency::Linearizable, BARRIER_TIMEOUT).await;
         barrier.map_err(|error| store_errors::read_error(&error))?;
         let name = self.admit(&claim).map_err(|_| ApiError::unauthorized())?;
-        let now = OffsetDateTime::now_utc();
+        let now = cluster::pki::now();
         let mut response = Response { certificate: None };
         if !x509::validity(&claim.certificate).map_err(internal)?.contains(&now.unix_timestamp()) {
             let pki = self.config.pki.clone();

@@ -1,10 +1,10 @@
 //! `xebec master`: the flags of a master, and the startup and shutdown order of its components.
 //!
-//! To add a flag, add a field to [`MasterArgs`] and pass it to its component in [`serve`].
+//! To add a flag, add a field to [`MasterArgs`] and pass it to its component in `run_components`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,15 +19,11 @@ use cluster::flags::node_monitor::NodeMonitorArgs;
 use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::ServingCertificates;
 use cluster::pki::reloading;
-use cluster::{files, process, systemd};
-use component_base::host::Host;
+use cluster::{files, systemd};
 use component_base::{Health, Tasks};
 use futures::FutureExt;
-use network::Namespace;
-use network::namespace::DEFAULT_DIR as NETNS_DIR;
+use futures::future::LocalBoxFuture;
 use store::{Exit, Store};
-use tokio::runtime::Builder;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::context::TokioContext;
 
 use crate::api_server::{Dependencies, follow_cas, start_api_server};
@@ -37,13 +33,13 @@ use crate::etcd_api;
 use crate::fencing_endpoint::FencingHandler;
 use crate::flags::identity::IdentityArgs;
 use crate::flags::limits::LimitArgs;
+use crate::host::MasterHost;
 use crate::loopback::Loopback;
 use crate::readiness;
-use crate::runtimes::{Runtimes, tune_process};
 use crate::secrets_encryption::SecretsEncryption;
 use crate::standalone::{self, StandaloneArgs};
 use crate::succession::Lineage;
-use crate::{agents, api_watchdog, clock, fence_monitor, history_expiry, rehearsal, virtual_ip};
+use crate::{agents, api_watchdog, clock, fence_monitor, history_expiry, virtual_ip};
 
 /// Run a master: create a cluster, join one, or start again on existing data.
 ///
@@ -52,13 +48,13 @@ use crate::{agents, api_watchdog, clock, fence_monitor, history_expiry, rehearsa
 #[derive(Args, Clone, Debug)]
 pub struct MasterArgs {
     #[command(flatten)]
-    standalone: StandaloneArgs,
+    pub(crate) standalone: StandaloneArgs,
     /// Configuration file written by `xebec up` (masters/NAME/config.json in the cluster directory).
     #[arg(long, conflicts_with_all = standalone::FLAGS)]
-    config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// Network namespace to run in.
     #[arg(long)]
-    netns: Option<String>,
+    pub(crate) netns: Option<String>,
     /// Also serve the etcd API on port 2379, to clients with a certificate signed by the cluster's etcd-ca.
     /// This grants full read and write access and bypasses API server authorization.
     #[arg(long)]
@@ -72,7 +68,7 @@ pub struct MasterArgs {
     #[arg(long, value_name = "MIB", env = "XEBEC_CONTROLLER_MEMORY_LIMIT", value_parser = clap::value_parser!(u64).range(1..))]
     controller_memory_limit: Option<u64>,
     #[command(flatten)]
-    audit: AuditLogArgs,
+    pub(crate) audit: AuditLogArgs,
     #[command(flatten)]
     backup: Box<BackupArgs>,
     #[command(flatten)]
@@ -84,7 +80,7 @@ pub struct MasterArgs {
     #[command(flatten)]
     history: HistoryArgs,
     #[command(flatten)]
-    limits: Box<LimitArgs>,
+    pub(crate) limits: Box<LimitArgs>,
     /// What `/flagz` reports.
     #[arg(skip)]
     pub published_flags: BTreeMap<String, String>,
@@ -128,28 +124,24 @@ impl AuditLogArgs {
     }
 }
 
-/// Runs `xebec master`.
-pub fn run(args: &MasterArgs) -> Result<()> {
-    if let Some(name) = &args.netns {
-        // Enter the namespace before the runtime starts, so that all threads inherit it.
-        Namespace::open(&Path::new(NETNS_DIR).join(name))?.enter()?;
-    }
-    let host = Host::detect();
-    let limits = args.limits.resolve(host)?;
-    let (config, is_first_start): (MasterConfig, bool) = match &args.config {
-        Some(path) => (files::read_json(path)?, false),
-        None => args.standalone.prepare()?,
-    };
-    let sockets = if config.is_rehearsal { rehearsal::isolate(&config)? } else { Vec::new() };
-    tracing::debug!(?host, ?limits, "sized the API server");
-    tune_process();
-    let runtimes = Runtimes::start(host)?;
-    let runtime = Builder::new_multi_thread()
-        .worker_threads(limits.api_threads)
-        .thread_name("api")
-        .enable_all()
-        .build()?;
-    runtime.block_on(serve(&config, args, limits, &runtimes, is_first_start, sockets))
+/// Why a master has stopped without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// It was asked to.
+    Stopped,
+    /// Its cluster has a successor, so it must start again in a new process. Only a process that has never started the
+    /// store confirms to the successor that it has stopped.
+    Superseded,
+}
+
+/// Runs all components of a master on `host` until it stops. On its first start it prints what to do next.
+pub fn serve<'a>(
+    host: Arc<dyn MasterHost>,
+    config: &'a MasterConfig,
+    args: &'a MasterArgs,
+    is_first_start: bool,
+) -> LocalBoxFuture<'a, Result<Ending>> {
+    Box::pin(run_components(host, config, args, is_first_start))
 }
 
 /// Waits until this master is a voter of a cluster with a quorum, and then reports to systemd and the operator.
@@ -171,14 +163,14 @@ async fn finish_startup(
     std::future::pending().await
 }
 
-async fn serve(
+async fn run_components(
+    host: Arc<dyn MasterHost>,
     config: &MasterConfig,
     args: &MasterArgs,
-    limits: apiserver::Limits,
-    runtimes: &Runtimes,
     is_first_start: bool,
-    sockets: Vec<std::net::TcpListener>,
-) -> Result<()> {
+) -> Result<Ending> {
+    let limits = args.limits.resolve(host.size())?;
+    let store_runtime = host.store_runtime();
     let health = Health::default();
     // The groups of jobs, in the order in which they stop: the node needs the controllers to shut down its pods, and
     // the API server and the store need the last group.
@@ -186,25 +178,23 @@ async fn serve(
     let jobs = Tasks::new(&health);
     let last_jobs = Tasks::new(&health);
     reloading::start(&last_jobs)?;
-    let audit = args.audit.open(&last_jobs).await?;
+    let audit = host.open_audit_log(&last_jobs).await?;
     let identity = args.identity.load().await?;
     // Until here a signal ends the process, even if one of those files hangs.
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut stop_request = host.stop_request()?;
     // This precedes the store, which waits for its peers. The masters of `xebec up` have no ports for other hosts.
     let is_standalone = args.config.is_none() && !config.is_rehearsal;
-    let _firewall = if is_standalone { crate::host_firewall::start(config, &health)? } else { None };
+    let _firewall = if is_standalone { host.watch_firewall(config, &health)? } else { None };
     let lineage = Lineage::load(config)?;
     tokio::select! {
         allowed = Box::pin(lineage.wait_until_may_serve()) => allowed?,
-        _ = terminate.recv() => return Ok(()),
-        _ = interrupt.recv() => return Ok(()),
+        () = &mut stop_request => return Ok(Ending::Stopped),
     }
+    let starting = wiped_master_rejoin::start_member(config, &args.timeouts, &args.history);
     let store = tokio::select! {
-        started = TokioContext::new(wiped_master_rejoin::start_member(config, &args.timeouts, &args.history), runtimes.store.handle().clone()) => started?,
+        started = TokioContext::new(starting, store_runtime.clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.
-        _ = terminate.recv() => return Ok(()),
-        _ = interrupt.recv() => return Ok(()),
+        () = &mut stop_request => return Ok(Ending::Stopped),
     };
     let encryption = SecretsEncryption::load(config.pki.clone(), store.handle())?;
     let backups = Backups::new(config, &args.backup, &store)?;
@@ -222,10 +212,12 @@ async fn serve(
     let _cas = follow_cas(server.clone(), &config.pki)?;
     server.publish_flags(args.published_flags.clone());
     server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
-    for socket in sockets {
-        server.listen(tokio::net::TcpListener::from_std(socket)?);
+    for socket in host.further_sockets(config)? {
+        server.listen(socket);
     }
-    virtual_ip::start(config, &server, store.handle(), &last_jobs)?;
+    if let Some(address) = &config.virtual_ip {
+        virtual_ip::start(host.virtual_ip(config, address)?, store.handle(), &last_jobs);
+    }
     args.standalone.start_node(config, &store.handle(), Loopback::new(&server), &node_jobs)?;
     let etcd = match args.etcd {
         true => Some(etcd_api::start(config, &store).await.with_context(|| listen_error_context(config))?),
@@ -235,9 +227,9 @@ async fn serve(
     let settings = agents::Settings {
         master: config.clone(),
         node_monitor_grace: args.nodes.node_monitor_grace_period,
-        memory_limit: memory_limit.unwrap_or_else(agents::default_memory_limit),
+        memory_limit: memory_limit.unwrap_or_else(|| agents::default_memory_limit(host.size())),
     };
-    backups.start(&jobs)?;
+    backups.start(host.clone(), config.clone(), &jobs)?;
     encryption.start(&jobs)?;
     identity.start(&jobs)?;
     lineage.start(&jobs)?;
@@ -247,19 +239,15 @@ async fn serve(
         history_expiry::start(retention, store.client(), &jobs);
     }
     multi_host::maintain_admin_kubeconfig(&config.pki, store.handle(), &jobs)?;
-    {
-        let _runtime = runtimes.agents.enter();
-        agents::start(settings, &server, &store.handle(), &jobs)?;
-    }
+    agents::start(host, settings, &server, &store.handle(), &jobs)?;
     {
         // The watchdog must keep running when the API server's threads do not.
-        let _runtime = runtimes.store.enter();
+        let _runtime = store_runtime.enter();
         api_watchdog::start(config, store.client(), &jobs)?;
     }
     let mut is_superseded = false;
     let exit = tokio::select! {
-        _ = terminate.recv() => None,
-        _ = interrupt.recv() => None,
+        () = &mut stop_request => None,
         () = lineage.superseded() => {
             is_superseded = true;
             None
@@ -282,13 +270,10 @@ async fn serve(
     server.shutdown().await;
     store.shutdown().await;
     last_jobs.stop().await;
-    // A request to stop may have arrived meanwhile, and would not reach the next process.
-    let is_terminated =
-        terminate.recv().now_or_never().is_some() || interrupt.recv().now_or_never().is_some();
     match exit {
-        // Only a process that has never started the store confirms to the successor that it has stopped.
-        None if is_superseded && !is_terminated => Err(process::reexec()),
-        None => Ok(()),
+        // A request to stop may have arrived meanwhile, and would not reach the next process.
+        None if is_superseded && stop_request.now_or_never().is_none() => Ok(Ending::Superseded),
+        None => Ok(Ending::Stopped),
         Some(Exit::Failed(reason)) => bail!("the store of {} stopped: {reason}", config.member.name),
     }
 }

@@ -21,11 +21,10 @@ use cluster::networking::{API_PORT, Networking, OTHER_HOST_PORTS, resolve};
 use cluster::pki::{ca_rotation, join_token, x509};
 use cluster::{files, process, systemd};
 use component_base::Tasks;
+use component_base::env;
 use http::Uri;
 use http::uri::Authority;
-use jiff::Timestamp;
 use store::{MemberKind, Store, StoreHandle};
-use time::OffsetDateTime;
 
 use crate::loopback::Loopback;
 use crate::master_tokens::MasterTokens;
@@ -152,7 +151,7 @@ impl StandaloneArgs {
         if is_first_start {
             worker_join::forget_leader_floor(&options.dir.join("worker"))?;
         }
-        let (mut config, notes) = multi_host::prepare(&options, OffsetDateTime::now_utc())?;
+        let (mut config, notes) = multi_host::prepare(&options, cluster::pki::now())?;
         notes.messages.iter().for_each(|line| tracing::info!("{line}"));
         notes.recovery_key.map(|key| key.show()).transpose()?;
         let port = config.networking.api_port;
@@ -207,7 +206,7 @@ impl StandaloneArgs {
             !found.cluster.is_rehearsal,
             "--server is a rehearsal of a restore, which has only one master"
         );
-        preflight::check_clock(Timestamp::now().duration_since(found.time))?;
+        preflight::check_clock(env::now().duration_since(found.time))?;
         let masters = found.cluster.current();
         let address = options
             .address

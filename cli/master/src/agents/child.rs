@@ -3,31 +3,26 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use client::kube::Client;
 use client::metrics::{self, Gauge, Metric};
 use client::{HeldLease, Informers, quarantine};
 use cluster::components::{CloudProvider, Component};
 use cluster::networking::NODE_CIDR_PREFIX;
 use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
-use cluster::process::current_thread_runtime;
 use component_base::Health;
 use controllers::ControllersConfig;
 use controllers::certificates::CertificateController;
 use controllers::cloud::builtin::Builtin;
 use controllers::cloud::provider::Provider;
 use controllers::kubernetes_service::KubernetesServiceController;
+use futures::future::LocalBoxFuture;
 use http::header::HOST;
 use http::uri::{Authority, Scheme};
 use http::{HeaderValue, Request, Uri};
 use http_body_util::BodyExt;
-use rustix::process::{
-    Resource, Rlimit, Signal, set_parent_process_death_signal, setpriority_process, setrlimit,
-};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tower::BoxError;
@@ -35,10 +30,7 @@ use transport::{Body, Connector, Route, Stream};
 
 use super::protocol::{self, Heartbeat, Settings, View};
 use crate::csr_signer::CsrSigner;
-use crate::runtimes::AGENTS_PRIORITY;
 
-/// The address space that the allocator may reserve without using it.
-const RESERVED_BYTES: u64 = 2 << 30;
 const REASON_CHARS_MAX: usize = 1024;
 
 static IS_LEADER: Metric<Gauge, 1> = Metric::new(
@@ -48,47 +40,12 @@ static IS_LEADER: Metric<Gauge, 1> = Metric::new(
     Gauge::default,
 );
 
-/// Runs the controller process of the master that started it. Returns only on failure.
-pub fn run() -> Result<()> {
-    let settings = std::env::var(protocol::SETTINGS_VARIABLE).context("only a master starts this command")?;
-    let settings: Settings = serde_json::from_str(&settings)?;
-    confine(settings.memory_limit)?;
-    quarantine::set_journal(io::stdout().as_fd().try_clone_to_owned()?.into());
-    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let ca = protocol::receive_ca(&socket).context("failed to receive the CA from the master")?;
-    socket.set_nonblocking(true)?;
-    current_thread_runtime()?.block_on(serve(settings, ca, socket))
-}
-
-/// Ties this process to its master and makes it the first to yield CPU and memory.
-fn confine(memory_limit: u64) -> Result<()> {
-    // If the master is already dead, the first heartbeat fails instead.
-    set_parent_process_death_signal(Some(Signal::KILL)).context("failed to set the parent death signal")?;
-    // The master enforces the limit by polling. This stops an allocation that is too fast for that.
-    let data = Some(memory_limit.saturating_mul(2).saturating_add(RESERVED_BYTES));
-    let results = [
-        (
-            "RLIMIT_DATA",
-            setrlimit(Resource::Data, Rlimit { current: data, maximum: data }).map_err(Into::into),
-        ),
-        ("priority", setpriority_process(None, AGENTS_PRIORITY).map_err(Into::into)),
-        ("name", nix::sys::prctl::set_name(c"xebec-control").map_err(Into::into)),
-        ("oom_score_adj", std::fs::write("/proc/self/oom_score_adj", "1000")),
-    ];
-    for (attribute, result) in results {
-        if let Err(error) = result {
-            tracing::debug!(attribute, %error, "failed to set process attribute");
-        }
-    }
-    Ok(())
-}
-
 /// The authority of all requests, so that they share the one connection. The `Host` header tells them apart.
 const MASTER: &str = "master";
 
 /// Creates a client whose only connection is `socket`. Once that has closed, every request fails.
-fn connect(socket: UnixStream) -> io::Result<transport::Client> {
-    let socket = Mutex::new(Some(Box::new(tokio::net::UnixStream::from_std(socket)?) as Stream));
+fn connect(socket: Stream) -> transport::Client {
+    let socket = Mutex::new(Some(socket));
     let route = Route::Tunnel(Arc::new(move |_: &Uri| {
         let socket = socket.lock().ok().and_then(|mut socket| socket.take());
         Box::pin(std::future::ready(socket.ok_or_else(|| io::Error::other("the connection has closed"))))
@@ -100,7 +57,7 @@ fn connect(socket: UnixStream) -> io::Result<transport::Client> {
         .http2_initial_stream_window_size(protocol::STREAM_WINDOW)
         .http2_initial_connection_window_size(protocol::CONNECTION_WINDOW)
         .http2_max_header_list_size(protocol::HEADER_BYTES_MAX);
-    Ok(transport::Client::new(Connector::new(route), &options))
+    transport::Client::new(Connector::new(route), &options)
 }
 
 /// Posts `body` to one of the master's endpoints in [`protocol`], and returns the body of the response.
@@ -112,8 +69,13 @@ async fn post(master: &transport::Client, host: &'static str, body: Vec<u8>) -> 
     Ok(body.into())
 }
 
-async fn serve(settings: Settings, ca: CertKeyPair, socket: UnixStream) -> Result<()> {
-    let master = connect(socket)?;
+/// Runs the scheduler and the controllers for the master at the other end of `socket`. Returns only on failure.
+pub fn serve(settings: Settings, ca: CertKeyPair, socket: Stream) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(run_components(settings, ca, socket))
+}
+
+async fn run_components(settings: Settings, ca: CertKeyPair, socket: Stream) -> Result<()> {
+    let master = connect(socket);
     let mut tasks = JoinSet::new();
     let (lease_sender, lease) = watch::channel(None);
     let (names_sender, names) = watch::channel(Vec::new());
@@ -173,8 +135,7 @@ async fn serve(settings: Settings, ca: CertKeyPair, socket: UnixStream) -> Resul
         quarantine::set_aside(view.set_aside);
         publish(&names_sender, view.master_names);
         publish(&ready_sender, view.ready_masters);
-        let held = |(term, since_resource_version)| HeldLease { term, since_resource_version };
-        publish(&lease_sender, view.lease.map(held));
+        publish(&lease_sender, view.lease);
     };
     tokio::select! {
         Err(error) = send_heartbeats(master.clone(), informers.health(), apply) => Err(error.context("lost the master")),

@@ -1,7 +1,5 @@
 //! The master's end of the connection to its controller process. See [`super::protocol`].
 
-use std::io;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,8 +14,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tower::{BoxError, ServiceExt};
-use transport::Body;
 use transport::server::{Executor, HttpServer, Incoming};
+use transport::{Body, Stream};
 
 use super::protocol::{self, Heartbeat, View};
 
@@ -62,13 +60,8 @@ impl Gateway {
     }
 
     /// Serves one controller process on `runtime` until it closes `socket` or the handle is dropped.
-    pub(super) fn serve(
-        self: Arc<Self>,
-        socket: UnixStream,
-        runtime: &Handle,
-    ) -> io::Result<AbortOnDropHandle<()>> {
+    pub(super) fn serve(self: Arc<Self>, socket: Stream, runtime: &Handle) -> AbortOnDropHandle<()> {
         let _guard = runtime.enter();
-        socket.set_nonblocking(true)?;
         let mut http = HttpServer { first_request_timeout: None, ..HttpServer::new(Executor::Runtime) };
         http.options
             .http2()
@@ -80,7 +73,7 @@ impl Gateway {
             .max_pending_accept_reset_streams(usize::from(u16::MAX))
             .max_local_error_reset_streams(None)
             .auto_date_header(false);
-        let connection = http.serve(Box::new(tokio::net::UnixStream::from_std(socket)?), move |request| {
+        let connection = http.serve(socket, move |request| {
             let gateway = self.clone();
             Box::pin(async move {
                 gateway.respond(request).await.unwrap_or_else(|error| {
@@ -90,7 +83,7 @@ impl Gateway {
                 })
             })
         });
-        Ok(AbortOnDropHandle::new(runtime.spawn(connection)))
+        AbortOnDropHandle::new(runtime.spawn(connection))
     }
 
     async fn respond(&self, request: Request<Incoming>) -> Result<Response<Body>, BoxError> {

@@ -1,22 +1,14 @@
-//! What a master and its controller process exchange.
-//!
-//! The process's standard input is one end of a socket pair, over which it receives the CA and then speaks
-//! HTTP/2 to the master. The pair has no address, so holding it is the credential. Standard output is the
-//! journal of [`client::quarantine`].
+//! What a master and its controller process exchange over their HTTP/2 connection.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use client::HeldLease;
 use client::quarantine::Suspect;
 use cluster::bootstrap::master_config::MasterConfig;
-use cluster::pki::x509::CertKeyPair;
 use serde::{Deserialize, Serialize};
 
-/// The environment variable that holds the [`Settings`] as JSON.
-pub(super) const SETTINGS_VARIABLE: &str = "XEBEC_CONTROLLER_SETTINGS";
 /// The `Host` of API requests by the scheduler.
 pub(super) const SCHEDULER: &str = "scheduler";
 /// The `Host` of API requests by the controllers and the informers.
@@ -37,7 +29,7 @@ pub(super) const HEADER_BYTES_MAX: u32 = 16 << 20;
 
 /// The configuration of a controller process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Settings {
+pub struct Settings {
     pub(crate) master: MasterConfig,
     pub(crate) node_monitor_grace: Duration,
     /// The limit on the process's anonymous resident memory, in bytes.
@@ -47,8 +39,8 @@ pub(crate) struct Settings {
 /// What the controller process needs to know of its master's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct View {
-    /// The term and the first revision of the leader lease, if this master holds it.
-    pub(super) lease: Option<(u64, u64)>,
+    /// The leader lease, if this master holds it.
+    pub(super) lease: Option<HeldLease>,
     /// The names that no node certificate may have.
     pub(super) master_names: Vec<String>,
     /// The addresses of the masters that are ready.
@@ -65,21 +57,4 @@ pub(super) struct Heartbeat {
     pub(super) seen: View,
     /// Why informers cannot list or watch, if any cannot.
     pub(super) informer_failure: Option<String>,
-}
-
-/// Sends the CA as JSON after its 32-bit length, which fits in the socket's buffer. The process thus reads no file,
-/// and can start while the PKI directory hangs.
-pub(super) fn send_ca(mut socket: &UnixStream, ca: &CertKeyPair) -> io::Result<()> {
-    let json = serde_json::to_vec(ca)?;
-    socket.write_all(&u32::try_from(json.len()).map_err(io::Error::other)?.to_be_bytes())?;
-    socket.write_all(&json)
-}
-
-/// Receives what [`send_ca`] sent.
-pub(super) fn receive_ca(mut socket: &UnixStream) -> io::Result<CertKeyPair> {
-    let mut length = [0; 4];
-    socket.read_exact(&mut length)?;
-    let mut json = vec![0; u32::from_be_bytes(length) as usize];
-    socket.read_exact(&mut json)?;
-    Ok(serde_json::from_slice(&json)?)
 }

@@ -1,11 +1,7 @@
-//! The controller process as a supervised [`Program`]: how it is started, and when it counts as hung or too large.
+//! The controller process as a supervised [`Program`]: when it is started, and when it counts as hung or too large.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,17 +9,16 @@ use async_trait::async_trait;
 use client::quarantine::{Strikes, Suspect};
 use cluster::pki::reloading::Reloading;
 use cluster::pki::x509::CertKeyPair;
-use component_base::process::{Child, KILL_TIMEOUT, Launch, Pid, Program, Restart, supervise};
+use component_base::process::{Child, KILL_TIMEOUT, Pid, Program, Restart, supervise};
 use component_base::{Backoff, Impact, Job, Task};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use store::{Consistency, StoreHandle};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::JOB_NAME;
 use super::gateway::Gateway;
-use super::protocol::{SETTINGS_VARIABLE, Settings, View, send_ca};
+use super::protocol::{Settings, View};
+use crate::host::{ControllerProcess, MasterHost};
 
 /// The master stays ready, since an object that crashes the controllers must be deleted through its API server.
 pub(super) const JOB: Job = Job::new(
@@ -55,8 +50,7 @@ pub(super) struct Supervisor {
     pub(super) ca: Reloading<CertKeyPair>,
     pub(super) store: StoreHandle,
     pub(super) gateway: Arc<Gateway>,
-    /// The runtime that serves the process's requests.
-    pub(super) runtime: Handle,
+    pub(super) host: Arc<dyn MasterHost>,
     pub(super) view: watch::Sender<View>,
 }
 
@@ -92,7 +86,7 @@ struct Controllers {
 /// What belongs to one process.
 struct Instance {
     ca: CertKeyPair,
-    journal: File,
+    journal: Option<File>,
     _connection: AbortOnDropHandle<()>,
 }
 
@@ -108,39 +102,27 @@ impl Controllers {
 #[async_trait]
 impl Program for Controllers {
     async fn start(&mut self) -> io::Result<Child> {
-        let Supervisor { settings, ca, store, gateway, runtime, .. } = &self.supervisor;
+        let Supervisor { settings, ca, store, gateway, host, .. } = &self.supervisor;
         if self.current.take().is_some() {
             // This process must list what the last one had proposed. Without a quorum it will not act anyway.
             let _ = store.barrier(Consistency::Linearizable, BARRIER_TIMEOUT).await;
         }
-        let journal = File::from(memfd_create(c"journal", MFdFlags::MFD_CLOEXEC)?);
-        let (ours, theirs) = UnixStream::pair()?;
         let ca = ca.current();
-        send_ca(&ours, &ca)?;
-        // The link names this release even after an upgrade has replaced the file.
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .arg0(std::env::args_os().next().unwrap_or_default())
-            .arg("controllers")
-            .arg(settings.master.dir.join(""))
-            .env(SETTINGS_VARIABLE, serde_json::to_string(settings)?)
-            .stdin(OwnedFd::from(theirs))
-            .stdout(journal.try_clone()?);
-        let connection = gateway.clone().serve(ours, runtime)?;
+        let ControllerProcess { child, connection, journal } = host.start_controllers(settings, &ca).await?;
+        let connection = gateway.clone().serve(connection, &host.agents_runtime());
         self.current = Some(Instance { ca, journal, _connection: connection });
-        let child = Child::spawn(Launch { command, log: None, pid_file: None }).await?;
         tracing::info!(pid = %child.pid(), "controller process started");
         Ok(child)
     }
 
     async fn monitor(&mut self, pid: Pid) -> Restart {
-        let Supervisor { settings, ca, gateway, .. } = &self.supervisor;
+        let Supervisor { settings, ca, gateway, host, .. } = &self.supervisor;
         let mut silent_checks = 0;
         let mut stall = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let limit = settings.memory_limit;
-            if proc_bytes(&format!("/proc/{pid}/status"), "RssAnon:").is_some_and(|used| used > limit) {
+            if host.memory_of(pid).is_some_and(|used| used > limit) {
                 let mib = limit >> 20;
                 return Restart::Failed(format!(
                     "exceeded its memory limit of {mib} MiB (--controller-memory-limit)"
@@ -170,8 +152,8 @@ impl Program for Controllers {
 
     fn failed(&mut self, reason: &str, restart_in: Duration) {
         tracing::error!(reason, ?restart_in, "controller process stopped");
-        let Some(current) = &self.current else { return };
-        if let Ok(Some(suspect)) = Suspect::from_journal(&current.journal) {
+        let Some(Instance { journal: Some(journal), .. }) = &self.current else { return };
+        if let Ok(Some(suspect)) = Suspect::from_journal(journal) {
             self.patience = SILENT_CHECKS_KILLED;
             let set_aside = self.strikes.record(suspect.clone(), Instant::now());
             let Suspect { controller, key, .. } = suspect;
@@ -179,11 +161,4 @@ impl Program for Controllers {
             self.publish_set_aside();
         }
     }
-}
-
-/// Reads a size from a file of `/proc` with lines such as `MemTotal: 1024 kB`.
-pub(super) fn proc_bytes(path: &str, field: &str) -> Option<u64> {
-    let text = fs::read_to_string(path).ok()?;
-    let value = text.lines().find_map(|line| line.strip_prefix(field))?;
-    value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
