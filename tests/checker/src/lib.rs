@@ -10,7 +10,7 @@
 //! Further rules apply to what a history happens to record: [`cycles`] and [`sets`] to transactions, [`faults`]
 //! to partitions, [`store_leases`] to expiry and [`pods`] to controllers. [`import`] reads the histories of
 //! Jepsen and Porcupine. Harnesses judge applications with [`probes`] and [`tenures`], and deadlines with [`starvation`].
-//! [`controllers`] judges a user's controller.
+//! [`controllers`] judges a user's controller, and [`cluster`] and [`convergence`] a simulated cluster.
 //!
 //! # Invariants
 //! - The checker links no store code and derives its rules from the store's guarantees, so that it cannot
@@ -22,7 +22,9 @@
 //! Running workloads (see the `sim` and `drill` crates), and transactions that span several revisions.
 
 pub mod availability;
+pub mod cluster;
 pub mod controllers;
+pub mod convergence;
 pub mod cycles;
 mod edn;
 pub mod faults;

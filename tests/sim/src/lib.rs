@@ -51,6 +51,7 @@ mod workload;
 use std::io::{self, Write};
 use std::time::Instant;
 
+pub use crate::minimize::fewest;
 pub use campaign::Summary;
 pub use checker::Verdict;
 pub use coverage::Coverage;

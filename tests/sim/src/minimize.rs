@@ -3,6 +3,7 @@
 //! Leaving out a fault changes the timing of everything after it. The result is therefore small, but not
 //! necessarily the smallest.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::options::SeedOptions;
@@ -38,21 +39,27 @@ pub(crate) fn minimize(
             passing = middle;
         }
     }
-    let (mut faults, duration) = (schedule::draw(seed, &best), best.fault_duration);
+    let (faults, duration) = (schedule::draw(seed, &best), best.fault_duration);
+    let Ok(_) = fewest(faults, |rest| Ok::<_, Infallible>(try_smaller(&mut best, rest, duration)));
+    best
+}
+
+/// Leaves out ever smaller groups of `faults`, and returns those without which a run no longer `fails`.
+pub fn fewest<T: Clone, E>(mut faults: Vec<T>, mut fails: impl FnMut(&[T]) -> Result<bool, E>) -> Result<Vec<T>, E> {
     let mut size = faults.len();
     while size > 0 {
         let mut end = faults.len();
         while end > 0 {
             let start = end.saturating_sub(size);
             let rest = [&faults[..start], &faults[end..]].concat();
-            if try_smaller(&mut best, &rest, duration) {
+            if fails(&rest)? {
                 faults = rest;
             }
             end = start;
         }
-        size /= 2;
+        size = size.min(faults.len()) / 2;
     }
-    best
+    Ok(faults)
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use ::drill::file::{BUILT_IN, FaultKind, Linter, built_in};
 use ::drill::live::{CUT_MAX, LIVE_DRILL, LIVE_FAULTS, Master};
-use ::drill::local_cluster::LocalCluster;
 use ::drill::nemesis::Nemesis;
 use ::drill::report::html;
 use ::drill::{Drill, Options, Printer, Verdict, manual};
@@ -17,6 +16,7 @@ use cluster::flags::duration::duration;
 use cluster::process::current_thread_runtime;
 use ctl::KubeconfigArgs;
 use nix::unistd::Uid;
+use testbed::local_cluster::LocalCluster;
 
 use crate::flags::cluster::LocalDirArgs;
 use crate::output::fault_report::ReportArgs;
@@ -66,7 +66,7 @@ pub(crate) struct Run {
     #[arg(long, value_delimiter = ',')]
     by: Vec<FaultKind>,
     /// Seconds after a partition or pause within which all masters must serve and agree on the leader.
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = Options::CONVERGE_SECONDS)]
     converge_seconds: u32,
     /// Print a kubeconfig and a dashboard address, and wait for Enter before each phase.
     #[arg(long)]
@@ -274,7 +274,7 @@ fn drill(run: &Run) -> Result<Verdict> {
 fn live_masters(run: &Run) -> Result<Vec<Master>> {
     let ctl::masters::Masters { api, urls } =
         current_thread_runtime()?.block_on(ctl::masters::discover(&run.kubeconfig))?;
-    urls.into_iter().map(|(name, url)| Ok(Master { name, config: api.at(&url)?.config() })).collect()
+    urls.into_iter().map(|(name, url)| Ok(Master { name, config: api.at(&url)?.config().clone() })).collect()
 }
 
 /// Shows the plan of a live drill and asks for consent.

@@ -1,87 +1,203 @@
-//! `xebec sim`: deterministic simulation testing of the store.
+//! `xebec sim`: deterministic simulation of a whole cluster, or of the store alone.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
+use checker::Verdict;
 use clap::Args;
+use cluster_sim::{Campaign, DrillArgs, Job, RandomFaults, Subject};
+use drill::file::FaultKind;
 use drill::report::{Run, html};
-use sim::{DiskMutant, SeedOptions, SimOptions};
+use sim::{SeedOptions, SimOptions};
 
+use super::drill::ClientLinter;
 use crate::output::exit_code;
+use crate::output::fault_report::ReportArgs;
 
-/// Test the store in a deterministic simulator with crashes and network partitions.
+const STORE: &str = "store";
+const CLUSTER: &str = "cluster";
+
+/// Simulate a whole cluster or its store under faults, without root, and replay any run from its seed.
 ///
-/// Runs three or five members on virtual time with crashes, pauses, clock drift, network faults, I/O errors,
-/// disk corruption and membership changes, then checks liveness and the history. All seeds are run, and the
-/// first failure of each rule is minimized. From 500 seeds of 15 seconds on, a coverage counter that stays at
-/// zero makes the verdict unknown. Replica logs are hidden unless XEBEC_LOG is set. Exit code 0: pass,
-/// 1: violation, 3: unknown.
+/// The product's own code runs on simulated clocks, networks, disks and containers. A drill, such as `split-brain`,
+/// injects the faults of its file. `cluster` injects random faults into masters and workers, and `store` into the
+/// store alone; both shrink a failure to few faults. For `store`, from 500 seeds of 15 seconds on, a coverage counter
+/// that stays at zero makes the verdict unknown. The servers' logs are hidden unless XEBEC_LOG is set.
+/// Exit code 0: pass, 1: violation, 3: unknown.
 #[derive(Args, Clone, Debug)]
+#[command(mut_arg("seeds", |flag| flag.help("Number of consecutive seeds to run [default: 1 for a drill or with --seed, otherwise 20]")))]
 pub(crate) struct Sim {
-    /// Number of seeds to run.
-    #[arg(long, default_value_t = 20)]
-    seeds: u64,
-    /// First seed.
-    #[arg(long, default_value_t = 1)]
-    first_seed: u64,
-    /// Run only this seed, twice, and verify that both runs are byte-identical.
-    #[arg(long, value_name = "SEED")]
+    /// A built-in drill (see `xebec drill list`), a drill file, `cluster` or `store`.
+    #[arg(default_value = STORE)]
+    subject: String,
+    #[command(flatten)]
+    report: ReportArgs,
+    /// First of several seeds.
+    #[arg(long, conflicts_with = "seed")]
+    first_seed: Option<u64>,
+    /// Run only this seed, twice, and verify that both runs are identical.
+    #[arg(long, value_name = "SEED", conflicts_with_all = ["seed", "seeds", "first_seed"])]
     replay: Option<u64>,
-    /// Inject only these faults of the replayed seed, by number; none if the list is empty.
-    #[arg(long, value_name = "NUMBERS", value_delimiter = ',', num_args = 0.., requires = "replay")]
+    /// Inject only these random faults of a single seed, by number; none if the list is empty.
+    #[arg(long, value_name = "NUMBERS", value_delimiter = ',', num_args = 0..)]
     faults: Option<Vec<usize>>,
-    /// Instead of running seeds, recover one member from every crash point of every workload with this many
-    /// operations [default: 3].
+    /// Simulated seconds of faults for each seed [default: 120 for `cluster`, 15 for `store`, one pass of a drill].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=86_400))]
+    seconds: Option<u64>,
+    /// Number of seeds to run in parallel.
+    #[arg(long, default_value_t = 2)]
+    jobs: usize,
+    /// Number of masters: 3 or 5 [default: as in the drill, or chosen by the seed].
+    #[arg(long)]
+    masters: Option<u8>,
+    /// Number of times to repeat a drill's faults on the same cluster [default: 1].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    runs: Option<u32>,
+    /// Faults that a drill uses in turn as `$by`, such as cut,kill,freeze,transfer [default: as in the file].
+    #[arg(long, value_delimiter = ',')]
+    by: Vec<FaultKind>,
+    /// Seconds after a drill's partition or pause within which all masters must serve [default: 5].
+    #[arg(long)]
+    converge_seconds: Option<u32>,
+    /// For `store`: instead of running seeds, recover one member from every crash point of every workload with this
+    /// many operations [default: 3].
     #[arg(
         long,
         value_name = "OPERATIONS",
         num_args = 0..=1,
         default_missing_value = "3",
         value_parser = clap::value_parser!(u8).range(1..=5),
-        conflicts_with_all = ["seeds", "first_seed", "replay", "seconds", "jobs", "mutant", "html"]
+        conflicts_with_all = ["seed", "seeds", "first_seed", "replay", "seconds", "jobs", "mutant", "html"]
     )]
     crash_states: Option<u8>,
-    /// Duration of fault injection per seed, in seconds of virtual time.
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u64).range(..=86_400))]
-    seconds: u64,
-    /// Number of seeds to run in parallel.
-    #[arg(long, default_value_t = 2)]
-    jobs: usize,
-    /// Inject a known bug and pass only if the checker detects it: disks acknowledge writes before fsync
-    /// (early-sync), or lose all data on power failure while the member keeps its ID (empty-disk).
-    #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "early-sync")]
-    mutant: Option<DiskMutant>,
-    /// Write a self-contained HTML report of the replayed seed, or of a minimized failure, to this file.
-    #[arg(long, value_name = "FILE")]
-    html: Option<PathBuf>,
+    /// Inject a known bug. `store` passes only if it detects that disks acknowledge writes before fsync (early-sync), or
+    /// lose all data on power failure (empty-disk). Otherwise it names a bug that `make mutants` has planted.
+    #[arg(long, value_name = "BUG", num_args = 0..=1, default_missing_value = "early-sync")]
+    mutant: Option<String>,
+    /// What `make mutants` runs: search for each of these planted bugs, or for all.
+    #[arg(long, hide = true, num_args = 0.., conflicts_with = "mutant")]
+    find_mutants: Option<Vec<String>>,
+    /// What this command starts for each seed of a cluster.
+    #[arg(long, hide = true)]
+    job: Option<String>,
+}
+
+impl Sim {
+    fn is_drill(&self) -> bool {
+        ![STORE, CLUSTER].contains(&self.subject.as_str())
+    }
+
+    fn first_seed(&self) -> u64 {
+        self.replay.or(self.report.seed).or(self.first_seed).unwrap_or(1)
+    }
+
+    fn seeds(&self) -> u64 {
+        let is_single = self.is_drill() || self.report.seed.is_some() || self.replay.is_some();
+        self.report.seeds.unwrap_or(if is_single { 1 } else { 20 })
+    }
+
+    /// Rejects flags that the subject would ignore.
+    fn validate(&self) -> Result<()> {
+        let (is_store, is_drill) = (self.subject == STORE, self.is_drill());
+        let flags = [
+            ("--faults", self.faults.is_some(), !is_drill),
+            ("--crash-states", self.crash_states.is_some(), is_store),
+            ("--masters", self.masters.is_some(), !is_store),
+            ("--history", self.report.history.is_some(), !is_store),
+            ("--output", self.report.output.is_some(), !is_store),
+            ("--find-mutants", self.find_mutants.is_some(), !is_store),
+            ("--runs", self.runs.is_some(), is_drill),
+            ("--by", !self.by.is_empty(), is_drill),
+            ("--converge-seconds", self.converge_seconds.is_some(), is_drill),
+        ];
+        if let Some((flag, ..)) = flags.into_iter().find(|(_, is_set, applies)| *is_set && !applies) {
+            bail!("{flag} does not apply to `xebec sim {}`; omit it", self.subject);
+        }
+        ensure!(self.faults.is_none() || self.seeds() == 1, "--faults needs a single seed; pass --seed");
+        ensure!(matches!(self.masters, None | Some(3 | 5)), "--masters must be 3 or 5");
+        Ok(())
+    }
+
+    fn subject(&self) -> Result<Subject> {
+        let masters = self.masters;
+        if !self.is_drill() {
+            let seconds = self.seconds.unwrap_or(120);
+            return Ok(Subject::Random(RandomFaults { seconds, masters, faults: self.faults.clone() }));
+        }
+        let drill = DrillArgs {
+            source: self.subject.clone(),
+            masters,
+            by: self.by.iter().map(|fault| fault.name().to_owned()).collect(),
+            runs: self.runs.unwrap_or(1),
+            duration: Duration::from_secs(self.seconds.unwrap_or(0)),
+            converge: Duration::from_secs(
+                self.converge_seconds.unwrap_or(drill::Options::CONVERGE_SECONDS).into(),
+            ),
+        };
+        drill.load(self.first_seed(), &ClientLinter)?;
+        Ok(Subject::Drill(drill))
+    }
 }
 
 /// Runs `xebec sim`.
 pub(crate) fn run(flags: &Sim) -> ExitCode {
+    exit_code::exit_code(flags.validate().and_then(|()| match &flags.job {
+        Some(job) => cluster_sim::run_child(job, &ClientLinter).map(|()| Verdict::Pass),
+        None if flags.subject == STORE => simulate_store(flags),
+        None => simulate_cluster(flags),
+    }))
+}
+
+fn simulate_cluster(flags: &Sim) -> Result<Verdict> {
+    let report = &flags.report;
+    ensure!(flags.seeds() > 0, "--seeds must be at least 1");
+    let campaign = Campaign::new(flags.jobs, report.printer())?;
+    let mut job = Job { subject: flags.subject()?, seed: flags.first_seed(), mutant: flags.mutant.clone() };
+    if let Some(names) = &flags.find_mutants {
+        return campaign.find_mutants(&job, flags.seeds(), names);
+    }
+    // Of several seeds, one is shown in full: the first that fails, or else the first.
+    if flags.seeds() > 1 || report.seeds.is_some() {
+        let wants_details = report.html.is_some() || report.history.is_some() || report.output.is_some();
+        match campaign.search(&job, flags.seeds())? {
+            Some(failed) => job = campaign.shrink(&job, &failed)?,
+            None if wants_details => {}
+            None => {
+                report.printer()(&format!("verdict: {}", Verdict::Pass));
+                return Ok(Verdict::Pass);
+            }
+        }
+    }
+    let run = if flags.replay.is_some() { campaign.replay(&job)?.run } else { campaign.run(&job)?.run };
+    report.report_run(&run)?;
+    let (title, verdict) = (format!("Simulation: {}", run.name), run.verdict());
+    report.conclude(&title, &[run], verdict)
+}
+
+fn simulate_store(flags: &Sim) -> Result<Verdict> {
     let options = SimOptions {
-        seeds: flags.seeds,
-        first_seed: flags.first_seed,
+        seeds: flags.seeds(),
+        first_seed: flags.first_seed(),
         replay: flags.replay,
         crash_states: flags.crash_states.map(usize::from),
         jobs: flags.jobs,
         seed: SeedOptions {
-            fault_duration: Duration::from_secs(flags.seconds),
+            fault_duration: Duration::from_secs(flags.seconds.unwrap_or(15)),
             faults: flags.faults.clone(),
-            mutant: flags.mutant,
+            mutant: flags.mutant.as_deref().map(str::parse).transpose().context("invalid --mutant")?,
             ..SeedOptions::default()
         },
     };
-    exit_code::exit_code(sim::run(&options, &mut std::io::stdout()).map_err(Into::into).and_then(|summary| {
-        if let Some(file) = &flags.html {
-            match &summary.example {
-                Some((seed, options)) => write_report(file, *seed, options)?,
-                None => eprintln!("no seed failed, so {} was not written", file.display()),
-            }
+    let summary = sim::run(&options, &mut std::io::stdout())?;
+    if let Some(file) = &flags.report.html {
+        match &summary.example {
+            Some((seed, options)) => write_report(file, *seed, options)?,
+            None => eprintln!("no seed failed, so {} was not written", file.display()),
         }
-        Ok(summary.verdict)
-    }))
+    }
+    Ok(summary.verdict)
 }
 
 fn write_report(file: &Path, seed: u64, options: &SeedOptions) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The output that `xebec drill` and `xebec jepsen` share: narration, a summary, and report files.
+//! The output that `xebec drill`, `xebec jepsen` and `xebec sim` share: narration, a summary, and report files.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,27 +17,27 @@ use crate::output::table;
 /// Flags that select the seeds and the output.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ReportArgs {
-    /// Random seed for the faults and the workload.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Number of consecutive seeds to run, each on a new cluster.
-    #[arg(long, default_value_t = 1)]
-    seeds: u64,
+    /// Random seed for the faults and the workload [default: 1].
+    #[arg(long)]
+    pub(crate) seed: Option<u64>,
+    /// Number of consecutive seeds to run, each on a new cluster [default: 1].
+    #[arg(long)]
+    pub(crate) seeds: Option<u64>,
     /// Write a self-contained HTML report to this file.
     #[arg(long, value_name = "FILE")]
-    html: Option<PathBuf>,
+    pub(crate) html: Option<PathBuf>,
     /// Save the history of the last run to this file, for `xebec check lin`. The history of a failed run is
     /// always saved to the system's temporary directory.
     #[arg(long, value_name = "FILE")]
-    history: Option<PathBuf>,
+    pub(crate) history: Option<PathBuf>,
     /// Print the result as JSON; the narration then goes to standard error.
     #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
-    output: Option<String>,
+    pub(crate) output: Option<String>,
 }
 
 impl ReportArgs {
     pub(crate) fn seeds(&self) -> impl Iterator<Item = u64> {
-        (0..self.seeds).map(|offset| self.seed.wrapping_add(offset))
+        (0..self.seeds.unwrap_or(1)).map(|offset| self.seed.unwrap_or(1).wrapping_add(offset))
     }
 
     pub(crate) fn printer(&self) -> Printer {

@@ -1,0 +1,115 @@
+//! Lost data, changes of the membership, and clones.
+
+use std::time::Duration;
+
+use crate::node::Stop;
+use anyhow::Result;
+use cluster::bootstrap::multi_host::data_dir;
+use cluster::clients::admin::Masters;
+use cluster::clients::members;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
+
+use super::injection::Injection;
+use crate::scenario::context::Context;
+use crate::scenario::workload::{self, FENCED};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the operator keeps trying to remove a master. Other faults may be in the way for minutes.
+const REMOVAL_TIMEOUT: Duration = Duration::from_mins(10);
+
+pub(super) async fn corrupt(fault: &mut Injection<'_>) -> Result<()> {
+    let masters = [fault.master()];
+    if fault.claim(&masters) {
+        masters[0].stop(Stop::Kill).await;
+        let wal = data_dir(masters[0].host.dir()).join("log");
+        testbed::disk::flip_bit(&wal, &mut StdRng::seed_from_u64(fault.random.u64(..)))?;
+        fault.last("flip a bit in the log of the stopped", &masters).await;
+        masters[0].start();
+    }
+    Ok(())
+}
+
+pub(super) async fn wipe(fault: &mut Injection<'_>) -> Result<()> {
+    let masters = [fault.master()];
+    if fault.claim(&masters) {
+        fault.context.cluster.wipe(&masters[0]).await?;
+        fault.last("delete the data of", &masters).await;
+        masters[0].start();
+    }
+    Ok(())
+}
+
+/// Removes a running master, and joins its erased host again.
+pub(super) async fn replace(fault: &mut Injection<'_>) -> Result<()> {
+    let masters = [fault.master()];
+    if !fault.claim(&masters) {
+        return Ok(());
+    }
+    let cluster = &fault.context.cluster;
+    fault.begin("remove, erase and join", &masters);
+    remove(fault.context, &masters[0].name).await?;
+    masters[0].stop(Stop::Kill).await;
+    sleep(fault.duration).await;
+    let other = cluster.node((masters[0].host.index() + 1) % cluster.config.masters);
+    cluster.join(&masters[0], &other).await
+}
+
+/// Joins a further master, and removes it again.
+pub(super) async fn extra_master(fault: &mut Injection<'_>) -> Result<()> {
+    let cluster = &fault.context.cluster;
+    let extra = cluster.add_master(&format!("master-{}", cluster.config.masters + 1))?;
+    cluster.join(&extra, &fault.holder()).await?;
+    fault.last(&format!("join and later remove {} through", extra.name), &[fault.holder()]).await;
+    extra.power_off()?;
+    remove(fault.context, &extra.name).await
+}
+
+/// Repeats `xebec member remove` until a master with a quorum confirms that `name` is gone.
+async fn remove(context: &Context, name: &str) -> Result<()> {
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    loop {
+        let Err(error) = members::remove(name, context.cluster.dir()).await else { return Ok(()) };
+        if let Ok(false) = is_member(context, name).await {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            return Err(error);
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn is_member(context: &Context, name: &str) -> Result<bool> {
+    let admin = Masters::load(context.cluster.dir())?.admin()?;
+    let url = &context.cluster.urls()[context.likely_holder()];
+    admin.confirm_quorum(url).await?;
+    Ok(admin.status(url).await?.members.iter().any(|member| member.name == name))
+}
+
+/// Boots a copy of a worker's disk, and often replaces the fenced pods while both run.
+pub(super) async fn clone_worker(fault: &mut Injection<'_>) -> Result<()> {
+    let workers = [fault.worker()];
+    let clone = fault.context.cluster.add_clone(&workers[0])?;
+    clone.start();
+    fault.begin("boot a clone of", &workers);
+    sleep(fault.duration / 2).await;
+    if fault.random.bool() {
+        workload::delete_pods(fault.context, FENCED).await;
+    }
+    sleep(fault.duration / 2).await;
+    clone.power_off()
+}
+
+/// Boots a copy of a master's disk. The original keeps running, or this would be a rollback.
+pub(super) async fn clone_master(fault: &mut Injection<'_>) -> Result<()> {
+    let masters = [fault.master()];
+    if !fault.claim(&masters) {
+        return Ok(());
+    }
+    let clone = fault.context.cluster.add_clone(&masters[0])?;
+    clone.start();
+    fault.last("boot a clone of", &masters).await;
+    clone.power_off()
+}

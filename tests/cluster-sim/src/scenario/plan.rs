@@ -1,0 +1,207 @@
+//! Draws the cluster and the faults of a seed.
+//!
+//! Each run uses a random subset of the kinds of fault, which reaches deeper states than using all of them would (Groce
+//! et al., "Swarm Testing", ISSTA 2012). Each fault has a seed of its own, so that shrinking can leave others out.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::Config;
+
+/// The largest error of a clock's rate. CONSISTENCY.md assumes that two clocks differ by less than 4 %.
+const DRIFT_PPM_MAX: i32 = 19_000;
+
+/// The options of `xebec sim cluster`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RandomFaults {
+    /// The simulated time during which faults are injected.
+    pub seconds: u64,
+    /// The number of masters, unless the seed chooses it.
+    pub masters: Option<u8>,
+    /// The numbers of the seed's faults to inject, or `None` for all.
+    pub faults: Option<Vec<usize>>,
+}
+
+impl RandomFaults {
+    pub(crate) fn replay_command(&self, seed: u64) -> String {
+        let mut command = format!("xebec sim cluster --seed {seed} --seconds {}", self.seconds);
+        if let Some(masters) = self.masters {
+            command += &format!(" --masters {masters}");
+        }
+        if let Some(faults) = &self.faults {
+            let numbers: Vec<String> = faults.iter().map(usize::to_string).collect();
+            command += format!(" --faults {}", numbers.join(",")).trim_end();
+        }
+        command
+    }
+}
+
+/// A kind of fault. [`super::nemesis`] says what each does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    IsolateMaster,
+    IsolateWorker,
+    Split,
+    CutLink,
+    Delay,
+    Hold,
+    HeavyTail,
+    ThinLink,
+    Reset,
+    Kill,
+    Restart,
+    PowerCut,
+    Pause,
+    Stutter,
+    KillChild,
+    StaleControllers,
+    HungControllers,
+    ClockJump,
+    SlowCpu,
+    SlowDisk,
+    FullDisk,
+    DiskError,
+    Corrupt,
+    Wipe,
+    Replace,
+    ExtraMaster,
+    CloneWorker,
+    CloneMaster,
+}
+
+impl Kind {
+    /// Every kind, with the weight of its choice.
+    const WEIGHTS: [(Kind, usize); 28] = [
+        (Kind::IsolateMaster, 3),
+        (Kind::IsolateWorker, 4),
+        (Kind::Split, 3),
+        (Kind::CutLink, 2),
+        (Kind::Delay, 2),
+        (Kind::Hold, 1),
+        (Kind::HeavyTail, 1),
+        (Kind::ThinLink, 1),
+        (Kind::Reset, 1),
+        (Kind::Kill, 3),
+        (Kind::Restart, 2),
+        (Kind::PowerCut, 3),
+        (Kind::Pause, 3),
+        (Kind::Stutter, 2),
+        (Kind::KillChild, 1),
+        (Kind::StaleControllers, 2),
+        (Kind::HungControllers, 3),
+        (Kind::ClockJump, 3),
+        (Kind::SlowCpu, 1),
+        (Kind::SlowDisk, 1),
+        (Kind::FullDisk, 1),
+        (Kind::DiskError, 1),
+        (Kind::Corrupt, 1),
+        (Kind::Wipe, 1),
+        (Kind::Replace, 1),
+        (Kind::ExtraMaster, 1),
+        (Kind::CloneWorker, 4),
+        (Kind::CloneMaster, 1),
+    ];
+
+    /// Returns whether the fault changes the membership. A run has at most one of these, because two could destroy the
+    /// data of a majority.
+    fn changes_membership(self) -> bool {
+        matches!(self, Kind::Corrupt | Kind::Wipe | Kind::Replace | Kind::ExtraMaster)
+    }
+
+    pub(crate) fn name(self) -> String {
+        format!("{self:?}")
+    }
+}
+
+/// What an operator does to the cluster at the end of a run. All of these can discard acknowledged writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disaster {
+    /// Restores a backup on one master, after which the former masters start again.
+    Restore,
+    /// Restores a backup on a master that is cut off, while the others keep running.
+    CarelessRestore,
+    /// The same, but wrongly declares the others lost.
+    FalselyLost,
+    /// Starts a master from an old copy of its directory.
+    Rollback,
+}
+
+/// A fault in a [`Plan`].
+#[derive(Clone, Debug)]
+pub(crate) struct PlannedFault {
+    /// Its position among all faults of the seed, from 1.
+    pub(crate) number: usize,
+    pub(crate) kind: Kind,
+    pub(crate) at: Duration,
+    pub(crate) duration: Duration,
+    pub(crate) seed: u64,
+}
+
+/// Everything that a seed decides in advance.
+pub(crate) struct Plan {
+    pub(crate) cluster: Config,
+    pub(crate) duration: Duration,
+    pub(crate) faults: Vec<PlannedFault>,
+    /// It counts as fault number 0.
+    pub(crate) disaster: Option<Disaster>,
+}
+
+impl Plan {
+    pub(crate) fn draw(seed: u64, options: &RandomFaults) -> Plan {
+        let mut random = Rng::with_seed(seed).fork();
+        let masters = pick(&mut random, &[3, 3, 3, 3, 5]);
+        let cluster = Config {
+            masters: options.masters.unwrap_or(masters).into(),
+            workers: 3,
+            master_flags: Vec::new(),
+            drift_ppm: pick(&mut random, &[0, 100, DRIFT_PPM_MAX]),
+        };
+        let disasters =
+            [Disaster::Restore, Disaster::CarelessRestore, Disaster::FalselyLost, Disaster::Rollback];
+        let mut disaster = disasters.get(random.usize(..3 * disasters.len())).copied();
+        let duration = Duration::from_secs(options.seconds);
+        let mut faults = draw_faults(&mut random, duration);
+        if let Some(kept) = &options.faults {
+            faults.retain(|fault| kept.contains(&fault.number));
+            if !kept.contains(&0) {
+                disaster = None;
+            }
+        }
+        Plan { cluster, duration, faults, disaster }
+    }
+
+    /// Returns the numbers of the faults, as `--faults` takes them.
+    pub(crate) fn numbers(&self) -> Vec<usize> {
+        self.disaster.iter().map(|_| 0).chain(self.faults.iter().map(|fault| fault.number)).collect()
+    }
+}
+
+fn draw_faults(random: &mut Rng, end: Duration) -> Vec<PlannedFault> {
+    let weighted: Vec<Kind> = Kind::WEIGHTS.iter().flat_map(|(kind, weight)| vec![*kind; *weight]).collect();
+    let mut kinds: Vec<Kind> = (0..random.usize(2..10)).map(|_| pick(random, &weighted)).collect();
+    // Some rules can be judged only for a fault that comes alone.
+    let is_sequential = random.u8(..3) == 0;
+    let (mut faults, mut at) = (Vec::new(), Duration::from_millis(random.u64(..3_000)));
+    while at < end && !kinds.is_empty() {
+        let kind = pick(random, &kinds);
+        if kind.changes_membership() {
+            kinds.retain(|kind| !kind.changes_membership());
+        }
+        // The ranges lie around an election timeout, a request timeout, a fence's deadline and a node's grace period.
+        let milliseconds = pick(random, &[100..2_000, 2_000..14_000, 14_000..30_000, 36_000..75_000]);
+        let duration = Duration::from_millis(random.u64(milliseconds)).min(end - at);
+        faults.push(PlannedFault { number: faults.len() + 1, kind, at, duration, seed: random.u64(..) });
+        at += Duration::from_millis(random.u64(..20_000));
+        if is_sequential {
+            at += duration;
+        }
+    }
+    faults
+}
+
+/// Returns one of `choices`, which must not be empty.
+pub(crate) fn pick<T: Clone>(random: &mut Rng, choices: &[T]) -> T {
+    choices[random.usize(..choices.len())].clone()
+}

@@ -1,0 +1,356 @@
+//! A simulated process: a single-threaded tokio runtime that runs only when the world steps it.
+//!
+//! A runtime with nothing to do calls `epoll_wait` with the time until its next timer. That call ends the step and
+//! schedules the next. Whoever wakes one of its tasks writes to its `eventfd`, which schedules a step too.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::mem::ManuallyDrop;
+use std::ops::Range;
+use std::os::fd::RawFd;
+use std::panic::AssertUnwindSafe;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+use std::{fmt, io};
+
+use anyhow::Result;
+use component_base::process::{Child, Pid, Signal};
+use futures::future::LocalBoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::events::{self, EventId, now};
+use super::host::Host;
+use super::threads::{self, Pool};
+
+/// The time from waking a process until it runs. It varies the order of processes, as a kernel's scheduler does.
+const WAKE_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(300);
+/// The number of times that a runtime may look for I/O within a step. Tasks that keep yielding to each other then
+/// continue after [`TIME_SLICE`], so that they cannot stop the clock.
+const TURNS_PER_STEP_MAX: u32 = 1000;
+const TIME_SLICE: Duration = Duration::from_millis(10);
+const BLOCKING_THREADS_MAX: usize = 4;
+const FIRST_PID: i32 = 1000;
+
+static PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
+/// The process that each `eventfd` wakes.
+static EVENT_FDS: Mutex<BTreeMap<RawFd, Process>> = Mutex::new(BTreeMap::new());
+
+thread_local! {
+    static CURRENT: Cell<Option<&'static State>> = const { Cell::new(None) };
+    /// The memory of each live process, by PID. What is left at the end of a run is not worth dropping.
+    static PROGRAMS: ManuallyDrop<RefCell<BTreeMap<i32, Program>>> = ManuallyDrop::default();
+}
+
+/// A handle on a process. Dropping it leaves the process running.
+#[derive(Clone)]
+pub struct Process(&'static State);
+
+struct State {
+    pid: i32,
+    name: String,
+    host: Host,
+    span: tracing::Span,
+    pool: Pool,
+    schedule: Mutex<Schedule>,
+    terminated: CancellationToken,
+    exit: watch::Sender<Option<String>>,
+}
+
+#[derive(Default)]
+struct Schedule {
+    is_paused: bool,
+    has_ended: bool,
+    next_step: Option<EventId>,
+    /// Set while the process runs.
+    step: Option<Step>,
+}
+
+#[derive(Default)]
+struct Step {
+    /// Whether the runtime was woken since it last looked for I/O.
+    is_woken: bool,
+    turns: u32,
+    /// Set once the step is over, to the time on the host's clock until the next one.
+    sleep: Option<Duration>,
+    waker: Option<Waker>,
+}
+
+struct Program {
+    /// The main function, which returns a description of the exit. The set polls it only when it has been woken.
+    main: FuturesUnordered<LocalBoxFuture<'static, String>>,
+    /// Created in the first step.
+    runtime: Option<Runtime>,
+}
+
+impl Host {
+    /// Starts a process that ends when `main` returns.
+    pub fn spawn(&self, name: &str, main: impl Future<Output = Result<()>> + 'static) -> Process {
+        Process::start(self, name, main.boxed_local())
+    }
+
+    /// Returns the running processes, oldest first.
+    pub fn processes(&self) -> Vec<Process> {
+        let is_here = |process: &&Process| process.0.host.index() == self.index() && process.is_running();
+        PROCESSES.lock().iter().filter(is_here).cloned().collect()
+    }
+
+    /// Ends all processes without closing their connections, and loses part of their unsynced writes.
+    pub fn power_off(&self) -> io::Result<()> {
+        self.processes().iter().for_each(Process::kill);
+        self.cut_power()
+    }
+}
+
+impl Process {
+    fn start(host: &Host, name: &str, main: LocalBoxFuture<'static, Result<()>>) -> Process {
+        let pid = FIRST_PID + PROCESSES.lock().len() as i32;
+        let process = Process(Box::leak(Box::new(State {
+            pid,
+            name: name.to_owned(),
+            host: host.clone(),
+            span: tracing::error_span!(parent: None, "on", host = %host.name(), process = %name),
+            pool: Pool::default(),
+            schedule: Mutex::default(),
+            terminated: CancellationToken::new(),
+            exit: watch::Sender::new(None),
+        })));
+        let main = AssertUnwindSafe(main).catch_unwind().map(|outcome| match outcome {
+            Ok(Ok(())) => "exit code 0".to_owned(),
+            Ok(Err(error)) => format!("exit code 1: {error:#}"),
+            Err(_) => "exit code 101".to_owned(),
+        });
+        let program = Program { main: FuturesUnordered::from_iter([main.boxed_local()]), runtime: None };
+        PROGRAMS.with(|programs| programs.borrow_mut().insert(pid, program));
+        PROCESSES.lock().push(process.clone());
+        process.wake();
+        process
+    }
+
+    /// Returns the calling process.
+    pub fn current() -> Process {
+        Process::try_current().expect("invariant: only simulated code asks for its process")
+    }
+
+    pub(super) fn try_current() -> Option<Process> {
+        CURRENT.get().map(Process)
+    }
+
+    /// Returns the name under which the process was started.
+    pub fn name(&self) -> &'static str {
+        &self.0.name
+    }
+
+    /// Returns the process's host.
+    pub fn host(&self) -> &'static Host {
+        &self.0.host
+    }
+
+    pub(super) fn pid(&self) -> i32 {
+        self.0.pid
+    }
+
+    /// Returns whether the process has neither exited nor been killed. It may be paused.
+    pub fn is_running(&self) -> bool {
+        !self.0.schedule.lock().has_ended
+    }
+
+    /// Returns whether the process is paused.
+    pub fn is_paused(&self) -> bool {
+        self.0.schedule.lock().is_paused
+    }
+
+    /// Acts like SIGSTOP. The host's clocks keep running, and its kernel keeps accepting data.
+    pub fn pause(&self) {
+        self.0.schedule.lock().is_paused = true;
+    }
+
+    /// Acts like SIGCONT.
+    pub fn resume(&self) {
+        self.0.schedule.lock().is_paused = false;
+        self.wake();
+    }
+
+    /// Acts like SIGTERM, for a process that awaits [`Process::terminated`].
+    pub fn terminate(&self) {
+        self.0.terminated.cancel();
+    }
+
+    /// Completes once the process has been asked to stop.
+    pub fn terminated(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.0.terminated.cancelled()
+    }
+
+    /// Acts like SIGKILL.
+    pub fn kill(&self) {
+        self.end("signal 9".to_owned());
+    }
+
+    /// Waits until the process has released its files and sockets, and describes its exit.
+    pub async fn exited(&self) -> String {
+        let mut exit = self.0.exit.subscribe();
+        let exit = exit.wait_for(Option::is_some).await.expect("invariant: the sender is never dropped");
+        exit.clone().unwrap_or_default()
+    }
+
+    /// Returns the handle that the product's supervisors use.
+    pub fn as_child(&self) -> Child {
+        let process = self.clone();
+        let send_signal = move |signal| match signal {
+            Signal::SIGTERM => process.terminate(),
+            Signal::SIGCONT => process.resume(),
+            _ => process.kill(),
+        };
+        Child::new(Pid::from_raw(self.pid()), Box::new(send_signal), self.0.exit.subscribe())
+    }
+
+    /// Records that writing to `fd` wakes this process.
+    pub(super) fn adopt_event_fd(&self, fd: RawFd) {
+        EVENT_FDS.lock().insert(fd, self.clone());
+    }
+
+    pub(super) fn with_event_fd(fd: RawFd) -> Option<Process> {
+        EVENT_FDS.lock().get(&fd).cloned()
+    }
+
+    pub(super) fn wake(&self) {
+        if let Some(step) = &mut self.0.schedule.lock().step {
+            step.is_woken = true;
+            return;
+        }
+        self.step_after(now());
+    }
+
+    /// Handles the runtime's wait for I/O. `timeout` is the time until its next timer, or zero if it has tasks to run.
+    pub(super) fn wait_for_io(&self, timeout: Duration) {
+        self.0.pool.run_ready_threads();
+        let waker = {
+            let mut schedule = self.0.schedule.lock();
+            let Some(step) = &mut schedule.step else { return };
+            step.turns += 1;
+            let is_busy = std::mem::take(&mut step.is_woken) || timeout.is_zero();
+            if is_busy && step.turns < TURNS_PER_STEP_MAX {
+                return;
+            }
+            step.sleep = Some(if is_busy { TIME_SLICE } else { timeout });
+            step.waker.take()
+        };
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Makes sure that the process runs shortly after `time`, or earlier.
+    fn step_after(&self, time: Duration) {
+        let mut schedule = self.0.schedule.lock();
+        if schedule.next_step.is_some_and(|next| next.time() <= time + WAKE_LATENCY.end) {
+            return;
+        }
+        let process = self.clone();
+        let next = events::schedule(time + events::random_duration(WAKE_LATENCY), move || process.step());
+        if let Some(later) = schedule.next_step.replace(next) {
+            events::cancel(later);
+        }
+    }
+
+    fn step(&self) {
+        self.0.schedule.lock().next_step = None;
+        if self.is_paused() || !self.is_running() {
+            return;
+        }
+        if let Err(busy_until) = self.host().take_cpu() {
+            return self.step_after(busy_until);
+        }
+        let mut program = self.take_program();
+        self.0.schedule.lock().step = Some(Step::default());
+        let exit = self.enter(|| self.run_until_idle(&mut program));
+        PROGRAMS.with(|programs| programs.borrow_mut().insert(self.pid(), program));
+        let sleep = self.0.schedule.lock().step.take().and_then(|step| step.sleep);
+        match exit {
+            Some(exit) => self.end(exit),
+            None => self.step_after(now() + self.host().true_duration(sleep.unwrap_or_default())),
+        }
+    }
+
+    /// Returns the description of the exit if the main function has returned.
+    fn run_until_idle(&self, program: &mut Program) -> Option<String> {
+        let runtime = program.runtime.get_or_insert_with(|| self.create_runtime());
+        runtime.block_on(poll_fn(|context| {
+            if let Some(step) = &mut self.0.schedule.lock().step {
+                if step.sleep.is_some() {
+                    return Poll::Ready(None);
+                }
+                step.waker = Some(context.waker().clone());
+            }
+            program.main.poll_next_unpin(context)
+        }))
+    }
+
+    fn create_runtime(&self) -> Runtime {
+        let state = self.0;
+        let mut builder = Builder::new_current_thread();
+        builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX);
+        // tokio asks for a name just before it starts a thread, and on the thread that starts it.
+        builder.thread_name_fn(move || {
+            state.pool.expect_thread();
+            state.name.clone()
+        });
+        builder.on_thread_start(move || {
+            state.pool.join();
+            CURRENT.set(Some(state));
+            fastrand::seed(events::random());
+        });
+        builder.on_thread_stop(|| {
+            CURRENT.set(None);
+            threads::leave();
+        });
+        builder.build().expect("invariant: the simulator has raised its limit on open files")
+    }
+
+    fn end(&self, exit: String) {
+        if std::mem::replace(&mut self.0.schedule.lock().has_ended, true) {
+            return;
+        }
+        // The caller may be a task, and tokio does not allow a task to drop a runtime.
+        let process = self.clone();
+        events::schedule(now(), move || {
+            EVENT_FDS.lock().retain(|_, owner| owner.pid() != process.pid());
+            process.enter(|| process.release());
+            process.0.exit.send_replace(Some(exit));
+        });
+    }
+
+    /// Drops all tasks, which closes their files and sockets.
+    fn release(&self) {
+        let Program { main, runtime: Some(runtime) } = self.take_program() else { return };
+        let context = runtime.enter();
+        drop(main);
+        drop(context);
+        runtime.shutdown_background();
+        self.0.pool.run_ready_threads();
+    }
+
+    fn take_program(&self) -> Program {
+        let program = PROGRAMS.with(|programs| programs.borrow_mut().remove(&self.pid()));
+        program.expect("invariant: a process has a program until it is released")
+    }
+
+    /// Runs `work` as this process.
+    fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
+        CURRENT.set(Some(self.0));
+        let result = self.0.span.in_scope(work);
+        CURRENT.set(None);
+        result
+    }
+}
+
+impl fmt::Display for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} on {}", self.name(), self.host().name())
+    }
+}
