@@ -78,7 +78,11 @@ impl Fence {
             self.publish(&state)?;
             *state.ordered_at.get_or_insert_with(env::boot_time)
         };
-        launcher::ensure_running(&*self.node.host, &self.node.config.fencing, ordered_at).await
+        tokio::select! {
+            outcome = launcher::ensure_running(&*self.node.host, &self.node.config.fencing, ordered_at) => outcome,
+            // Once the last pod is released, the enforcer exits without a heartbeat, which is not a failure.
+            () = self.wait_until(|| !self.is_active()) => Ok(()),
+        }
     }
 
     /// Only the task that has instructed the enforcer adds entries, so the outcome applies to all of them.
