@@ -10,18 +10,23 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drill_files::built_in_drills_are_files", run: built_in_drills_are_files },
     Scenario { name: "drill_files::mistakes_are_located", run: mistakes_are_located },
     Scenario { name: "drill_files::application", run: application },
+    Scenario { name: "drill_files::simulated_guide", run: || guide(SIMULATED) },
+    Scenario { name: "drill_files::what_cannot_be_simulated", run: what_cannot_be_simulated },
     Scenario { name: "drill_files::cut_and_heal", run: cut_and_heal },
 ];
 
-/// These assert times, and so need an idle host.
+/// Those on real clusters assert times, and so need an idle host.
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
-    Scenario { name: "single_writer::guide", run: guide },
+    Scenario { name: "drill_files::simulated_pod_features", run: simulated_pod_features },
+    Scenario { name: "single_writer::guide", run: || guide(REAL) },
     Scenario { name: "single_writer::unfenced_control", run: unfenced_control },
     Scenario { name: "single_writer::cut", run: || campaign("cut", "1") },
     Scenario { name: "single_writer::kill", run: || campaign("kill", "21") },
     Scenario { name: "single_writer::freeze", run: || campaign("freeze", "41") },
 ];
 
+const REAL: &[&str] = &["drill", "run"];
+const SIMULATED: &[&str] = &["sim"];
 const GUIDE: &str = include_str!("../../../../docs/guide/drills.md");
 
 /// Returns the guide's manifests and its drill.
@@ -30,32 +35,35 @@ fn guide_files() -> Result<(&'static str, &'static str)> {
     blocks.next().zip(blocks.next()).context("the guide has no example")
 }
 
-fn run_file(drill: &str, manifests: &str, flags: &[&str]) -> Result<Output> {
+fn run_file(command: &[&str], drill: &str, manifests: &str, flags: &[&str]) -> Result<Output> {
     let dir = tempfile::tempdir()?;
     let path = |name: &str| dir.path().join(name).display().to_string();
     fs::write(path("drill.yaml"), drill)?;
     fs::write(path("web.yaml"), manifests)?;
-    binary::xebec(
-        &[&["drill", "run", &path("drill.yaml"), "--history", &path("history.json")], flags].concat(),
-    )
+    binary::xebec(&[command, &[&path("drill.yaml"), "--history", &path("history.json")], flags].concat())
 }
 
 fn has_finding(output: &Output, verdict: &str, rule: &str) -> bool {
     output.out.lines().any(|line| line.starts_with(verdict) && line.contains(rule))
 }
 
+/// Pods whose volumes, probes and hooks would need root or a real program still run on simulated workers.
+fn simulated_pod_features() -> Result<()> {
+    run_file(SIMULATED, include_str!("../../testdata/pod-features.yaml"), "", &[])?.ok().map(drop)
+}
+
 fn built_in_drills_are_files() -> Result<()> {
     let list = binary::xebec(&["drill", "list"])?.ok()?;
     ensure!(list.contains("single-writer"), "{list}");
     for name in list.lines().skip(1).filter_map(|line| line.split(' ').next()) {
-        run_file(&binary::xebec(&["drill", "show", name])?.ok()?, "", &["--dry-run"])?.ok()?;
+        run_file(REAL, &binary::xebec(&["drill", "show", name])?.ok()?, "", &["--dry-run"])?.ok()?;
     }
     Ok(())
 }
 
 fn mistakes_are_located() -> Result<()> {
     let (manifests, drill) = guide_files()?;
-    run_file(drill, manifests, &["--dry-run"])?.ok()?;
+    run_file(REAL, drill, manifests, &["--dry-run"])?.ok()?;
     for (right, wrong, expected) in [
         ("workers: 2", "wrokers: 2", "drill.yaml:2: topology: unknown field `wrokers`"),
         ("masters: 3", "masters: 4", "drill.yaml:2: topology.masters: must be 3 or 5"),
@@ -75,7 +83,7 @@ fn mistakes_are_located() -> Result<()> {
         ("image:", "imgae:", "web.yaml:13: unknown field"),
         ("pods: app=web}", "pods: app=web}\n---\nkind: Pod", "drill.yaml:15: apiVersion not set"),
     ] {
-        let output = run_file(&drill.replace(right, wrong), &manifests.replace(right, wrong), &[])?;
+        let output = run_file(REAL, &drill.replace(right, wrong), &manifests.replace(right, wrong), &[])?;
         ensure!(
             output.code == 3 && output.out.is_empty() && output.err.contains(expected),
             "{wrong}: {output:?}"
@@ -84,7 +92,27 @@ fn mistakes_are_located() -> Result<()> {
     Ok(())
 }
 
-/// A cut reaches the pod network, and a pod behind it runs on beside its replacement.
+fn what_cannot_be_simulated() -> Result<()> {
+    let (manifests, drill) = guide_files()?;
+    for (right, wrong, field) in [
+        ("path: /", "contains: hello", "6: probes[0].check.http.contains"),
+        ("up: web", "exec: {pod: web, command: [ls]}", "9: steps[1].wait.until.exec.command"),
+        ("up: web", "run: [ls]", "9: steps[1].wait.until.run"),
+        ("- heal", "- xebec: [logs, deployment/web]", "10: steps[2].xebec"),
+        ("- heal", "- xebec: [delete, -f, web.yaml]", "10: steps[2].xebec"),
+        ("pods: app=web}", "records: a}\n  - neverTwo: {records: b}", "14: expect[2].neverTwo.records"),
+    ] {
+        let output = run_file(SIMULATED, &drill.replace(right, wrong), manifests, &[])?;
+        let expected = format!("drill.yaml:{field}: cannot be simulated");
+        ensure!(
+            output.code == 3 && output.out.is_empty() && output.err.contains(&expected),
+            "{wrong}: {output:?}"
+        );
+    }
+    Ok(())
+}
+
+/// A cut reaches the pod network, and a pod behind it runs on beside its replacement, in both places.
 fn application() -> Result<()> {
     const DRILL: &str = "
 name: moved
@@ -99,6 +127,7 @@ steps:
   - wait: {until: {down: web}}
   - apply: moved.yaml
   - wait: {until: {up: web}}
+  - xebec: [annotate, deployment/web, moved=yes]
   - sleep: 1s
 expect:
   - downtime: {probe: web, atMost: 10m}
@@ -112,19 +141,26 @@ expect:
     let moved = tempfile::NamedTempFile::new()?;
     fs::write(&moved, on("worker-2"))?;
     let drill = DRILL.replace("moved.yaml", &moved.path().display().to_string());
-    let output = run_file(&drill, &on("worker-1"), &["--step", "--converge-seconds", "60"])?;
+    let output = run_file(REAL, &drill, &on("worker-1"), &["--step", "--converge-seconds", "60"])?;
     ensure!(output.out.contains("KUBECONFIG=/") && output.out.contains("dashboard: http://"), "{output:?}");
+    let drill = drill.replace(", contains: hello", "").replace("ls, /tmp/index.html", "'true'");
+    let simulated = run_file(SIMULATED, &drill, &on("worker-1"), &[])?;
+    for expected in ["deployment.apps/web annotated", "Containers do not execute their images"] {
+        ensure!(simulated.out.contains(expected), "{simulated:?}");
+    }
     for (verdict, rule) in [
         ("pass", "web is down for at most"),
         ("violation", "never two pods with app=web (pods seen: 2)"),
         ("pass", "never two pods with app=web under one name"),
     ] {
-        ensure!(
-            output.code == 1 && has_finding(&output, verdict, rule),
-            "{rule}: {}{}",
-            output.out,
-            output.err
-        );
+        for output in [&output, &simulated] {
+            ensure!(
+                output.code == 1 && has_finding(output, verdict, rule),
+                "{rule}: {}{}",
+                output.out,
+                output.err
+            );
+        }
     }
     Ok(())
 }
@@ -149,19 +185,19 @@ fn cut_and_heal() -> Result<()> {
 }
 
 /// The guide's drill fails, and passes with the label that the guide then adds.
-fn guide() -> Result<()> {
+fn guide(command: &[&str]) -> Result<()> {
     const FENCED: &str = r#"labels: {app: web, xebec.io/fencing: "true"}"#;
     let (manifests, drill) = guide_files()?;
-    let plain = run_file(drill, manifests, &[])?;
+    let plain = run_file(command, drill, manifests, &[])?;
     ensure!(has_finding(&plain, "violation", "web is down for at most 30 s"), "{plain:?}");
     ensure!(GUIDE.contains(FENCED), "the guide no longer adds the label");
-    run_file(drill, &manifests.replace("labels: {app: web}", FENCED), &[])?.ok().map(drop)
+    run_file(command, drill, &manifests.replace("labels: {app: web}", FENCED), &[])?.ok().map(drop)
 }
 
 fn unfenced_control() -> Result<()> {
     let drill = binary::xebec(&["drill", "show", "single-writer-unfenced"])?.ok()?;
     for by in ["cut", "kill", "freeze"] {
-        let output = run_file(&drill, "", &["--by", by])?;
+        let output = run_file(REAL, &drill, "", &["--by", by])?;
         ensure!(output.code == 1 && has_finding(&output, "violation", "never two writers"), "{output:?}");
     }
     Ok(())
