@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use client::{ClientTls, Trust};
+use endpoints::status::{STATUS_PATH, Status};
 use futures::future::{join_all, select_ok};
 use http::Method;
 use parking_lot::Mutex;
@@ -16,6 +17,7 @@ use rcgen::{
 };
 use serde_json::{Value, json};
 use testbed::peer_links::PeerLinks;
+use testbed::wait_until;
 
 use crate::api::{Api, CONFIG_MAPS, LABEL, converged, holder};
 use crate::live::{self, Action, Master};
@@ -25,6 +27,7 @@ use crate::place::{Nodes, Processes, Signal};
 /// An identity whose writes must carry a fence.
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 const ACTION_WAIT: Duration = Duration::from_secs(10);
+const STATUS_WAIT: Duration = Duration::from_secs(2);
 const HOLDER_WAIT: Duration = Duration::from_secs(30);
 
 /// What faults have done to a cluster.
@@ -49,6 +52,15 @@ pub(crate) fn admin_tls(nodes: &dyn Nodes) -> Result<ClientTls> {
         trust: Trust::Ca(nodes.pem("ca.crt")?),
         identity: Some((nodes.pem("admin.crt")?, nodes.pem("admin.key")?)),
     })
+}
+
+/// Returns whether a master reports that it is a voter.
+async fn votes(api: &Api) -> bool {
+    let Some((_, body)) = api.request(Method::GET, STATUS_PATH, None, STATUS_WAIT).await else {
+        return false;
+    };
+    let Ok(status) = serde_json::from_str::<Status>(&body) else { return false };
+    status.members.iter().any(|member| member.id == status.member_id && member.voter)
 }
 
 impl Cluster {
@@ -201,6 +213,12 @@ impl Target for Cluster {
 
     /// The supervisor of the nodes restarts the masters.
     async fn recover(&self, limit: Duration) -> Result<bool> {
-        Ok(converged(&self.apis, limit).await.is_some())
+        let started = Instant::now();
+        // A replaced master serves while it is still a learner. A fault of another master would then take the quorum.
+        let all_vote = async || !join_all(self.apis.iter().map(|api| votes(api))).await.contains(&false);
+        if self.nodes.is_some() && !wait_until(limit, all_vote).await {
+            return Ok(false);
+        }
+        Ok(converged(&self.apis, limit.saturating_sub(started.elapsed())).await.is_some())
     }
 }

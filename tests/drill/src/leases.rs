@@ -51,11 +51,15 @@ async fn watch(
     stop: CancellationToken,
 ) -> Vec<LeaseClaim> {
     let mut claims: Vec<LeaseClaim> = Vec::new();
-    while stop.run_until_cancelled(tokio::time::sleep(period)).await.is_some() {
+    let mut pause = period;
+    while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        pause = period;
         let sent_at = recorder.now();
         let leader = api.leader().await;
         let received_at = recorder.now();
         let Some(leader) = leader.filter(|leader| leader.is_self) else { continue };
+        // The holder is asked again before its claim ends, so that a long period leaves no gap between claims.
+        pause = (Duration::from_millis(leader.expires_in_milliseconds) * 3 / 4).clamp(PERIOD, period);
         // The response was computed at some point between request and response. Record only the interval that
         // the claim covers in every case.
         let (from, until) = (received_at, sent_at + leader.expires_in_milliseconds * 1_000_000);
