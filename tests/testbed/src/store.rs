@@ -154,12 +154,14 @@ impl Member {
         };
         let mut command = program.command();
         command
-            .args(["--name", &self.name, "--data-dir"])
-            .arg(&self.data)
+            .args(["--name", &self.name])
             .args(["--listen-client-urls", &self.client_url, "--advertise-client-urls", &self.client_url])
             .args(["--listen-peer-urls", self.listen_peer_url.as_ref().unwrap_or(&self.peer_url)])
             .args(["--initial-advertise-peer-urls", &self.peer_url])
-            .args(["--initial-cluster", initial_cluster, "--initial-cluster-state", state]);
+            .args(["--initial-cluster", initial_cluster, "--initial-cluster-state", state])
+            // Scripts that wrap the binary take the data directory from the last argument.
+            .arg("--data-dir")
+            .arg(&self.data);
         self.process = Some(ChildGuard::spawn(&mut command, &self.log(), self.namespace.as_ref())?);
         Ok(())
     }
