@@ -48,8 +48,9 @@ impl Place for Simulator {
         "in the simulator"
     }
 
-    fn load(&self, _wanted: Load) -> Load {
-        Load::Sparse
+    /// Requests cost real CPU time here, so each drill gets the next lower load.
+    fn load(&self, wanted: Load) -> Load {
+        if wanted == Load::Heavy { Load::Light } else { Load::Sparse }
     }
 
     async fn start_cluster(&self, options: &Options) -> Result<(Rc<dyn Nodes>, Rc<dyn Site>)> {

@@ -1,37 +1,48 @@
-//! Runs each drill once, briefly. Acceptance runs use the full iteration counts.
+//! Runs every built-in drill in the simulator, and compares real runs with simulated ones. Acceptance runs compare all
+//! drills, and use the full iteration counts.
+
+mod agreement;
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Scenario, binary, note, rounds, scaled_timeout};
+use client::json::items;
+use e2e::{Cluster, Scenario, binary, is_acceptance, note, rounds, scaled_timeout};
 use serde_json::{Value, json};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "drills::split_brain", run: split_brain },
-    Scenario { name: "drills::partition", run: partition },
+    Scenario { name: "drills::simulated", run: simulated },
     Scenario { name: "drills::simulator_report", run: simulator_report },
     Scenario { name: "drills::jepsen", run: jepsen },
     Scenario { name: "drills::jepsen_catches_a_failed_restart", run: jepsen_catches_a_failed_restart },
     Scenario { name: "drills::failover", run: failover },
     Scenario { name: "drills::live", run: live },
-    Scenario {
-        name: "drills::careless_restore",
-        run: || drill(&["careless-restore", "--seeds", &runs(1, 10)]),
-    },
-    Scenario { name: "drills::fencing", run: || drill(&["fencing", "--seed", "2", "--runs", &runs(1, 20)]) },
 ];
 
-/// These take minutes.
+/// These take minutes in all. `make test` runs their drills in the simulator.
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
-    Scenario { name: "drills::links", run: || link_faults("drill run links --runs 3") },
+    Scenario { name: "drills::careless_restore", run: || compare("careless-restore --seeds 10").map(drop) },
+    Scenario { name: "drills::clock", run: || compare("clock").map(drop) },
+    Scenario { name: "drills::conflict", run: || compare("conflict").map(drop) },
+    Scenario { name: "drills::disk", run: || compare("disk").map(drop) },
+    Scenario { name: "drills::fencing", run: || compare("fencing --seed 2 --runs 20").map(drop) },
+    Scenario { name: "drills::member", run: || compare("member").map(drop) },
+    Scenario { name: "drills::one_way", run: || compare("one-way").map(drop) },
     Scenario {
-        name: "drills::jepsen_links",
-        run: || {
-            link_faults("jepsen --workload register --nemesis hold,heavy-tail,thin-link,thin-links --time 4m")
-        },
+        name: "drills::partition",
+        run: || compare("partition --seed 2 --seeds 10 --runs 2").map(drop),
     },
+    Scenario { name: "drills::restore", run: || compare("restore").map(drop) },
+    Scenario { name: "drills::ring", run: || compare("ring").map(drop) },
+    Scenario { name: "drills::rolling_restart", run: || compare("rolling-restart").map(drop) },
+    Scenario { name: "drills::single_writer", run: || compare("single-writer").map(drop) },
+    Scenario { name: "drills::single_writer_unfenced", run: || compare("single-writer-unfenced").map(drop) },
+    Scenario { name: "drills::watch", run: || compare("watch").map(drop) },
+    Scenario { name: "drills::links", run: || reaches_link_states(&compare("links --runs 3")?) },
+    Scenario { name: "drills::jepsen_links", run: jepsen_links },
 ];
 
 /// Maximum time for all masters to serve and agree again after a fault is healed.
@@ -45,7 +56,7 @@ fn runs(quick: usize, thorough: usize) -> String {
 fn split_brain() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("report.html").display().to_string();
-    drill(&["split-brain", "--seeds", &runs(1, 20), "--html", &file])?;
+    agreement::can_fail(&compare(&format!("split-brain --seeds {} --html {file}", runs(1, 20)))?)?;
     let page = fs::read_to_string(&file)?;
     ensure!(page.contains("lease holder, term") && page.contains("no pod is created twice"), "{page}");
     ensure!(page.contains("the virtual IP follows the lease"), "{page}");
@@ -87,12 +98,17 @@ fn jepsen() -> Result<()> {
     Ok(())
 }
 
-/// The store passes under faults of its links, and those reach the states that they aim at.
-fn link_faults(command: &str) -> Result<()> {
+/// The store passes under faults of its links.
+fn jepsen_links() -> Result<()> {
+    let command = "jepsen --workload register --nemesis hold,heavy-tail,thin-link,thin-links --time 4m";
     let output = binary::xebec(&Vec::from_iter(command.split(' ').chain(["-o", "json"])))?;
     ensure!(output.code == 0, "exit code {}:\n{}", output.code, output.err);
-    let result: Value = serde_json::from_str(&output.out)?;
-    let coverage = &result["runs"][0]["coverage"];
+    reaches_link_states(&serde_json::from_str::<Value>(&output.out)?["runs"][0])
+}
+
+/// Checks that the faults of links have reached the states that they aim at.
+fn reaches_link_states(run: &Value) -> Result<()> {
+    let coverage = &run["coverage"];
     for state in [
         "delays-over-1s",
         "partial-releases",
@@ -154,16 +170,30 @@ fn live() -> Result<()> {
     let (declined, risky) = (run("failover")?, run("disk")?);
     ensure!(declined.code != 0 && (declined.out + &declined.err).contains("nothing was changed"));
     ensure!(risky.code != 0 && (risky.out + &risky.err).contains("is safe on a live cluster"));
-    drill(&["failover", "--live", "--kubeconfig", &kubeconfig, "--yes"])?;
+    real_drill(&["failover", "--live", "--kubeconfig", &kubeconfig, "--yes"])?;
     let left = cluster.kubectl()?.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(!left.contains("xebec-"), "{left}");
     Ok(())
 }
 
-fn partition() -> Result<()> {
-    let seconds = runs(10, 20);
-    for seed in 2..2 + rounds(1, 20) {
-        drill(&["partition", "--seed", &seed.to_string(), "--seconds", &seconds])?;
+/// Every built-in drill has its intended verdict in the simulator. Acceptance runs also replay each.
+fn simulated() -> Result<()> {
+    let list = binary::xebec(&["drill", "list"])?.ok()?;
+    for name in list.lines().skip(1).filter_map(|line| line.split(' ').next()) {
+        let scenario = format!("drills::{}", name.replace('-', "_"));
+        let is_in = |scenarios: &[Scenario]| scenarios.iter().any(|known| known.name == scenario);
+        ensure!(
+            is_in(SCENARIOS) || is_in(ACCEPTANCE_SCENARIOS),
+            "add the scenario {scenario}, which compares both places"
+        );
+        if is_acceptance() {
+            simulated_drill(&[name, "--replay", "1"])?;
+        } else if name == "single-writer" {
+            // Other scenarios of `make test` cut off and freeze the worker of a fenced pod.
+            simulated_drill(&[name, "--by", "kill"])?;
+        } else if !is_in(SCENARIOS) {
+            simulated_drill(&[name])?;
+        }
     }
     Ok(())
 }
@@ -173,7 +203,7 @@ fn failover() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("history.json");
     let path = file.display().to_string();
-    drill(&["failover", "--seed", "2", "--runs", &runs(1, 20), "--history", &path])?;
+    compare(&format!("failover --seed 2 --runs {} --history {path}", runs(1, 20)))?;
     let check = |history: Option<&Value>, code: i32, expected: &str| -> Result<()> {
         history.map_or(Ok(()), |history| fs::write(&file, history.to_string()))?;
         let output = binary::xebec(&["check", "lin", &path])?;
@@ -198,16 +228,35 @@ fn failover() -> Result<()> {
     check(Some(&json!("not a history")), 3, "is not a valid history file")
 }
 
-fn drill(args: &[&str]) -> Result<()> {
+/// Runs a drill in both places, checks that they agree on its first seed, and returns that real run. The real run comes
+/// last, so the files that `args` name are its own.
+fn compare(args: &str) -> Result<Value> {
+    let args: Vec<&str> = args.split(' ').collect();
+    let simulated = simulated_drill(&args)?;
+    let real = real_drill(&args)?;
+    agreement::check(&real, &simulated)?;
+    Ok(real)
+}
+
+fn real_drill(args: &[&str]) -> Result<Value> {
     let converge = scaled_timeout(CONVERGE).as_secs().to_string();
-    let output = binary::xebec(&[&["drill", "run", "--converge-seconds", &converge], args].concat())?;
-    ensure!(output.code == 0, "exit code {}:\n{}{}", output.code, output.out, output.err);
-    for line in output
-        .out
-        .lines()
-        .filter(|line| line.contains("p50") || line.starts_with("verdict") || line.contains("are fenced"))
-    {
+    let output =
+        binary::xebec(&[&["drill", "run", "--converge-seconds", &converge, "-o", "json"], args].concat())?;
+    for line in output.err.lines().filter(|line| line.contains("p50") || line.contains("are fenced")) {
         note(line.to_owned());
     }
-    Ok(())
+    first_run(args[0], &output)
+}
+
+fn simulated_drill(args: &[&str]) -> Result<Value> {
+    first_run(args[0], &binary::xebec(&[&["sim"], args, &["-o", "json"]].concat())?)
+}
+
+/// Returns the first run of the drill `name`. All runs must pass, except those of the control, which must fail as designed.
+fn first_run(name: &str, output: &binary::Output) -> Result<Value> {
+    let is_control = name == "single-writer-unfenced";
+    ensure!(output.code == i32::from(is_control), "{name}: exit code {}:\n{}", output.code, output.err);
+    let runs = items(&serde_json::from_str::<Value>(&output.out)?["runs"]).to_vec();
+    ensure!(runs.iter().all(|run| run["fails_by_design"] == is_control), "{name}: {}", output.err);
+    runs.into_iter().next().context("no seed was run")
 }

@@ -130,6 +130,7 @@ fn main() -> ExitCode {
         Group::new(drill_files::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(controller_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(security::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(stress::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(fencing::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),

@@ -23,11 +23,15 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "stress::containerd_is_killed", run: containerd_is_killed },
     Scenario { name: "stress::node_is_deleted", run: node_is_deleted },
     Scenario { name: "stress::many_pods_at_once", run: many_pods::at_once },
-    Scenario { name: "stress::worker_is_partitioned", run: partition::worker_is_partitioned },
     Scenario { name: "stress::worker_disk_is_full", run: disk::worker_disk_is_full },
     Scenario { name: "stress::master_disk_is_full", run: disk::master_disk_is_full },
-    Scenario { name: "stress::clock_skew", run: clock_skew::skewed_master_and_worker },
     Scenario { name: "stress::crash_loop", run: crash_loop },
+];
+
+/// These take minutes. `make test` has the same faults in the simulator.
+pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
+    Scenario { name: "stress::worker_is_partitioned", run: partition::worker_is_partitioned },
+    Scenario { name: "stress::clock_skew", run: clock_skew::skewed_master_and_worker },
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(120);

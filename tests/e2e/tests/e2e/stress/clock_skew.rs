@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use e2e::latency::with_latency_probe;
-use e2e::{Cluster, Kubectl, PodResources, eventually, rounds};
+use e2e::{Cluster, Kubectl, PodResources, eventually};
 use testbed::clock::Clocks;
 
 use super::{TIMEOUT, containers, delete_namespace, node_is_ready};
@@ -38,7 +38,7 @@ pub(super) fn skewed_master_and_worker() -> Result<()> {
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
     let running = containers(&kubectl)?;
     with_latency_probe(&cluster, || {
-        for _ in 0..rounds(1, 5) {
+        for _ in 0..5 {
             lead(&cluster, AHEAD[0])?;
             assert_healthy(&cluster, &kubectl, AHEAD[0], 6)?;
             cluster.signal(AHEAD[0], "KILL")?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::latency::with_latency_probe;
-use e2e::{Cluster, Kubectl, PodResources, eventually, is_acceptance, note};
+use e2e::{Cluster, Kubectl, PodResources, eventually, note};
 use serde_json::{Value, json};
 
 use super::{TIMEOUT, containers, delete_namespace, node_is_ready, pod, run};
@@ -59,18 +59,11 @@ fn spread(image: &str, leave_after_seconds: u64) -> Value {
 /// are replaced elsewhere, while a pod that tolerates the taint keeps running. After the partition heals, the
 /// evicted pods are removed and the tolerating pod has not restarted.
 pub(super) fn worker_is_partitioned() -> Result<()> {
-    let flags: &[&str] = if is_acceptance() {
-        &["--masters", "3", "--workers", "3"]
-    } else {
-        // Twice the heartbeat interval, so that a late heartbeat does not mark a node unreachable.
-        &["--masters", "1", "--workers", "2", "--node-monitor-grace-period", "20s"]
-    };
-    // The shared cluster cannot be used, because it has upstream's default grace period.
-    let cluster = Arc::new(Cluster::up(flags)?);
+    let cluster = Arc::new(Cluster::up(&["--masters", "3", "--workers", "3"])?);
     let image = cluster.registry()?;
     let before = PodResources::of(&cluster, "stress-cut")?;
     let kubectl = create_namespace(&cluster.kubectl()?, "stress-cut")?;
-    kubectl.apply(&spread(&image, if is_acceptance() { 300 } else { 2 }).to_string())?;
+    kubectl.apply(&spread(&image, 300).to_string())?;
     kubectl.ok(&["rollout", "status", "deployment/web", "--timeout=120s"])?;
     // Pick a worker that runs a pod of the Deployment.
     let worker = kubectl.ok(&["get", "pods", "-o", "jsonpath={.items[0].spec.nodeName}"])?;
@@ -93,7 +86,7 @@ pub(super) fn worker_is_partitioned() -> Result<()> {
             Ok(())
         })?;
         let noticed = started.elapsed();
-        let bound = if is_acceptance() { Duration::from_secs(420) } else { TIMEOUT };
+        let bound = Duration::from_secs(420);
         eventually("the Deployment has another pod elsewhere", bound, || {
             let available = "jsonpath={.status.availableReplicas}";
             let available = kubectl.ok(&["get", "deployment", "web", "-o", available])?;
@@ -103,9 +96,7 @@ pub(super) fn worker_is_partitioned() -> Result<()> {
             Ok(())
         })?;
         let replaced = started.elapsed();
-        if is_acceptance() {
-            std::thread::sleep(PARTITION_DURATION.saturating_sub(started.elapsed()));
-        }
+        std::thread::sleep(PARTITION_DURATION.saturating_sub(started.elapsed()));
         // The pod object must remain until the kubelet confirms termination.
         ensure!(
             pods_on(&kubectl, &worker)?.len() == 1,
