@@ -14,6 +14,9 @@ use crate::resize;
 
 /// The time for which the informer may lack a status that was written. After a rollback of the master, it never gets it.
 const INFORMER_LAG_MAX: Duration = Duration::from_secs(30);
+/// The least time between two writes of the same status. A clone of this worker overwrites the status with its own, and
+/// without a pause the two would answer each other as fast as the store commits.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks and writes the status of one pod.
 #[derive(Default)]
@@ -28,7 +31,7 @@ pub(crate) enum SyncResult {
     Synced,
     /// The API server rejected the patch.
     Rejected,
-    /// The request failed with a transient error.
+    /// The request failed with a transient error, or was postponed.
     Retry,
 }
 
@@ -62,6 +65,10 @@ impl StatusManager {
         if is_current {
             self.sent.get_or_insert(Sent { status, version: 0, at: Instant::now() });
             return SyncResult::Synced;
+        }
+        if self.sent.as_ref().is_some_and(|sent| sent.status == status && sent.at.elapsed() < REPAIR_INTERVAL)
+        {
+            return SyncResult::Retry;
         }
         let identity = PodIdentity::of(pod);
         let api: Api<Pod> = Api::namespaced(client.clone(), &identity.namespace);
