@@ -164,7 +164,14 @@ async fn method_not_allowed() -> Response<Body> {
 }
 
 async fn livez(State(server): Shared, RawQuery(query): RawQuery) -> Response<Body> {
-    health::serve(&server.readiness, Probe::Live, None, &query.unwrap_or_default()).await
+    let mut response = health::serve(&server.readiness, Probe::Live, None, &query.unwrap_or_default()).await;
+    // Masters compare their clocks by this header. hyper's own is cached, and stands still after the clock is set back.
+    let date =
+        jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&component_base::env::now());
+    if let Some(date) = date.ok().and_then(|date| date.parse().ok()) {
+        response.headers_mut().insert(http::header::DATE, date);
+    }
+    response
 }
 
 async fn livez_check(
