@@ -26,7 +26,7 @@ E2E_SKIP ?= $(E2E_CLOUDS)$(shell grep -qw nfs /proc/filesystems && [ -x /sbin/mo
 # Targets of `make fuzz`, and the time for each; empty means all.
 TARGETS ?=
 FUZZ_SECONDS ?= 300
-# Mutants of `make mutants`; empty means all.
+# Mutants of `make mutants` and `make cluster-mutants`; empty means all.
 MUTANTS ?=
 # `make nightly` starts no further part after this time.
 NIGHTLY_MINUTES ?= 360
@@ -41,7 +41,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package generate go-modules lint check test scenarios nightly picture acceptance conformance e2e e2e-guest cgroup-v2 fuzz mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package generate go-modules lint check test scenarios nightly picture acceptance conformance e2e e2e-guest cgroup-v2 fuzz mutants cluster-mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -110,7 +110,7 @@ nightly: build
 # Regenerates the README's picture of the simulated split-brain drill. It needs the package chromium.
 picture: build
 	$(XEBEC) sim split-brain --seed 7 --html $(CARGO_TARGET_DIR)/split-brain.html
-	chromium --headless --no-sandbox --hide-scrollbars --window-size=1200,1300 \
+	chromium --headless --no-sandbox --hide-scrollbars --window-size=1200,1240 \
 	  --screenshot=docs/images/split-brain.png $(CARGO_TARGET_DIR)/split-brain.html
 
 # Upstream's conformance suite; reports go to target/conformance/. The images are local stand-ins unless
@@ -145,6 +145,12 @@ fuzz:
 mutants:
 	@.ci/packages build
 	cargo run --locked --profile mutants -p sim --features mutants --bin mutants -- $(or $(SEED),$$(date +%s)000) $(MUTANTS)
+
+# The same for the bugs in masters and workers. The profile keeps that binary apart from the one of `make up`.
+cluster-mutants:
+	@.ci/packages build
+	cargo run --locked --profile cluster-mutants -p xebec --features mutants -- \
+	  sim cluster --seed $(or $(SEED),$$(date +%s)000) --seeds 500 --find-mutants $(MUTANTS)
 
 # Compares responses with those of a real kube-apiserver. SEED repeats a run; reports go to target/api-diff/.
 api-diff: build

@@ -4,7 +4,6 @@
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use cluster_probes::Mutant;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::HeaderName;
@@ -53,9 +52,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(fence) = self.fence.clone()
-            && !Mutant::FencingTokenOmitted.is_active()
-        {
+        if let Some(fence) = self.fence.clone() {
             request.headers_mut().insert(FENCE_HEADER, fence);
         }
         request.headers_mut().insert(EAGER_BOOKMARKS, HeaderValue::from_static("true"));

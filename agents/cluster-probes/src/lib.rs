@@ -3,10 +3,10 @@
 //!
 //! # Invariants
 //! - Without the feature `mutants`, [`Mutant::is_active`] is the constant `false`, so the compiler removes their code.
-//! - At most one mutant is active. It applies to the whole process, because each simulated run has a process of its own.
+//! - An active mutant applies to the whole process, because each simulated run has a process of its own.
 
 #[cfg(feature = "mutants")]
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Whether this build contains the mutants.
 pub const ENABLED: bool = cfg!(feature = "mutants");
@@ -18,8 +18,6 @@ pub enum Mutant {
     CloneRenewsLease,
     /// A clone that waits for the Lease still updates and deletes the node's pods.
     CloneSpeaksForNode,
-    /// A waiting clone takes a deleted Lease for that of a new node.
-    CloneCreatesDeletedLease,
     /// A restored master does not wait for the former masters, and they do not stop.
     RestoreMakesTwoClusters,
     /// Workers reject a leader with a lower term, although a restore starts the terms again.
@@ -44,8 +42,8 @@ pub enum Mutant {
     StatusIgnoresFence,
     /// `xebec status` does not compare the masters' cluster IDs, leaders and progress.
     StatusMissesSecondCluster,
-    /// The scheduler and the controllers write without their fencing token.
-    FencingTokenOmitted,
+    /// The API server does not pass the fencing token of the scheduler and the controllers to the store.
+    FencingTokenIgnored,
     /// The leader fences a silent node after the margin alone, while its permits still last.
     FenceMonitorDoesNotWait,
     /// A former holder keeps the virtual IP until it hears of its successor.
@@ -62,10 +60,9 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants, with the blind ones last.
-    pub const ALL: [Mutant; 22] = [
+    pub const ALL: [Mutant; 21] = [
         Mutant::CloneRenewsLease,
         Mutant::CloneSpeaksForNode,
-        Mutant::CloneCreatesDeletedLease,
         Mutant::RestoreMakesTwoClusters,
         Mutant::LeadersOrderedByTerm,
         Mutant::LapseStopsControllers,
@@ -78,7 +75,7 @@ impl Mutant {
         Mutant::StatusIgnoresTasks,
         Mutant::StatusIgnoresFence,
         Mutant::StatusMissesSecondCluster,
-        Mutant::FencingTokenOmitted,
+        Mutant::FencingTokenIgnored,
         Mutant::FenceMonitorDoesNotWait,
         Mutant::VirtualIpOutlivesLease,
         Mutant::StandbyLosesDeletions,
@@ -92,7 +89,6 @@ impl Mutant {
     pub const fn origin(self) -> &'static str {
         match self {
             Mutant::CloneRenewsLease | Mutant::CloneSpeaksForNode => "dbca3e7f",
-            Mutant::CloneCreatesDeletedLease => "a2aeeda5",
             Mutant::RestoreMakesTwoClusters | Mutant::StatusMissesSecondCluster => "a2a69d95",
             Mutant::LeadersOrderedByTerm => "d132b96b",
             Mutant::LapseStopsControllers => "19cbff2c",
@@ -103,7 +99,7 @@ impl Mutant {
             Mutant::SurplusJobPodsFail => "854e3dfd",
             Mutant::DeletedPodNeverEnds => "3ffaedee",
             Mutant::StatusIgnoresFence => "ac195dbc",
-            Mutant::FencingTokenOmitted | Mutant::FenceMonitorDoesNotWait => "invented",
+            Mutant::FencingTokenIgnored | Mutant::FenceMonitorDoesNotWait => "invented",
             Mutant::VirtualIpOutlivesLease
             | Mutant::StandbyLosesDeletions
             | Mutant::SchedulerSkipsBacklog
@@ -113,20 +109,20 @@ impl Mutant {
     }
 }
 
-/// The discriminant of the active mutant. The initial value matches none.
+/// The active mutants, with one bit for each discriminant.
 #[cfg(feature = "mutants")]
-static ACTIVE: AtomicUsize = AtomicUsize::new(usize::MAX);
+static ACTIVE: AtomicU64 = AtomicU64::new(0);
 
 #[cfg(feature = "mutants")]
 impl Mutant {
-    /// Makes this the mutant of the current process.
+    /// Switches this mutant on in the current process.
     pub fn activate(self) {
-        ACTIVE.store(self as usize, Ordering::Relaxed);
+        ACTIVE.fetch_or(1 << self as u8, Ordering::Relaxed);
     }
 
-    /// Returns whether this is the mutant of the current process.
+    /// Returns whether this mutant is on in the current process.
     pub fn is_active(self) -> bool {
-        ACTIVE.load(Ordering::Relaxed) == self as usize
+        ACTIVE.load(Ordering::Relaxed) & (1 << self as u8) != 0
     }
 }
 

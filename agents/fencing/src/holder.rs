@@ -138,8 +138,7 @@ impl Tenure {
         let needs_proof = is_armed && self.has_lapsed(now);
         let Some(holder) = holder else {
             // Deleting the Lease does not end the permits of the copy to which this one has yielded.
-            let has_yielded = self.has_yielded && !Mutant::CloneCreatesDeletedLease.is_active();
-            return if needs_proof || has_yielded { Right::Wait } else { Right::Renew };
+            return if needs_proof || self.has_yielded { Right::Wait } else { Right::Renew };
         };
         if self.claim.covers(holder) {
             return if needs_proof { Right::Resume } else { Right::Renew };

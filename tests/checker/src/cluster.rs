@@ -11,6 +11,8 @@ const SECOND: u64 = 1_000_000_000;
 pub const VIRTUAL_IP_SECONDS: u64 = 3;
 /// How long a master whose controllers hang may keep the lease, if nothing else is wrong.
 pub const HANDOVER_SECONDS: u64 = 35;
+/// How often the components of a cluster may write one object.
+pub const WRITES_PER_SECOND_MAX: usize = 40;
 /// The time before a fault in which there must have been no other, for it to count as the only one.
 const CALM: u64 = 10 * SECOND;
 const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
@@ -99,6 +101,22 @@ pub fn check_lost_nodes(history: &History, writes: &[ServedWrite]) -> Verdict {
     Verdict::Pass
 }
 
+/// Checks that nothing was written more than [`WRITES_PER_SECOND_MAX`] times in a second, as when two components keep
+/// undoing each other's work.
+pub fn check_write_rate(history: &History, writes: &[ServedWrite]) -> Verdict {
+    let mut counts: BTreeMap<(&str, u64), usize> = BTreeMap::new();
+    for write in writes.iter().filter(|write| !write.has_created && write.user.starts_with("system:")) {
+        let count = counts.entry((&write.path, write.until / SECOND)).or_default();
+        *count += 1;
+        if *count > WRITES_PER_SECOND_MAX {
+            let what =
+                format!("{} was written more than {WRITES_PER_SECOND_MAX} times in a second", write.path);
+            return Verdict::violation_by(what, [write.highlight(history)]);
+        }
+    }
+    Verdict::Pass
+}
+
 /// A moment at which a master had the virtual IP.
 #[derive(Clone, Copy, Debug)]
 pub struct Sighting {
@@ -128,12 +146,16 @@ pub fn check_virtual_ip(history: &History, sightings: &[Sighting]) -> Verdict {
 }
 
 /// Checks that the victim of each fault called `nemesis` was rid of the lease after [`HANDOVER_SECONDS`], unless
-/// another fault interfered.
+/// another fault of a master interfered.
 pub fn check_handovers(history: &History, nemesis: &str) -> Verdict {
     for fault in history.faults.iter().filter(|fault| fault.nemesis == nemesis) {
         let deadline = fault.from + HANDOVER_SECONDS * SECOND;
-        let interferes =
-            |other: &Fault| other != fault && other.from < deadline && other.until + CALM > fault.from;
+        let interferes = |other: &Fault| {
+            other != fault
+                && !other.members.is_empty()
+                && other.from < deadline
+                && other.until + CALM > fault.from
+        };
         if fault.until < deadline || history.faults.iter().any(interferes) {
             continue;
         }

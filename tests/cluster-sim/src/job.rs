@@ -82,7 +82,7 @@ pub struct Job {
     pub subject: Subject,
     /// The seed of all choices.
     pub seed: u64,
-    /// The name of the planted bug to switch on.
+    /// The names of the planted bugs to switch on, separated by commas.
     pub mutant: Option<String>,
 }
 
@@ -147,7 +147,7 @@ impl Job {
 /// Returns the planted bug called `name`.
 pub(crate) fn find_mutant(name: &str) -> Result<Mutant> {
     if !cluster_probes::ENABLED {
-        bail!("this binary has no planted bugs; `make mutants` builds one that has");
+        bail!("this binary has no planted bugs; `make cluster-mutants` builds one that has");
     }
     let found = Mutant::ALL.iter().find(|mutant| format!("{mutant:?}") == name);
     found.copied().with_context(|| format!("there is no mutant {name:?}; expected one of {:?}", Mutant::ALL))
@@ -157,7 +157,7 @@ pub(crate) fn find_mutant(name: &str) -> Result<Mutant> {
 pub fn run_child(request: &str, linter: &dyn Linter) -> Result<()> {
     let Request { job: Job { subject, seed, mutant }, dir, is_detailed } = serde_json::from_str(request)?;
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
-    if let Some(name) = &mutant {
+    for name in mutant.iter().flat_map(|names| names.split(',')) {
         find_mutant(name)?.activate();
     }
     let print: Printer = Arc::new(|line| send(&Message::Narration(line.to_owned())));

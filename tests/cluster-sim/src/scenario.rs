@@ -40,7 +40,7 @@ async fn play(seed: u64, plan: &Plan, recorder: &Arc<Recorder>) -> Result<()> {
     let context = Context::start(plan.cluster.clone(), recorder.clone()).await?;
     let names = context.cluster.masters().iter().map(|master| master.name.clone()).collect();
     let recording =
-        Recording::start(&context.apis, names, recorder, Load::Sparse, context.apis.len(), seed).await?;
+        Recording::start(&context.apis, names, recorder, Load::Trickle, context.apis.len(), seed).await?;
     let evidence = Evidence::start(&context).await?;
     let outcome = tokio::select! {
         outcome = Box::pin(go_through(seed, plan, &context, recording, &evidence)) => outcome,

@@ -14,6 +14,8 @@ use crate::report::why;
 use crate::traffic::Load;
 
 const PERIOD: Duration = Duration::from_millis(15);
+/// About the length of a lease, so that consecutive claims leave hardly any gap.
+const PERIOD_MAX: Duration = Duration::from_millis(240);
 
 /// Polls the leader endpoint of every master.
 pub(crate) struct LeaseWatch {
@@ -25,9 +27,10 @@ impl LeaseWatch {
     /// Starts polling.
     pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>, load: Load) -> LeaseWatch {
         let stop = CancellationToken::new();
+        let period = (PERIOD * load.slowdown()).min(PERIOD_MAX);
         let mut tasks = JoinSet::new();
         for (member, api) in (1..).zip(apis) {
-            tasks.spawn(watch(api.clone(), member, PERIOD * load.slowdown(), recorder.clone(), stop.clone()));
+            tasks.spawn(watch(api.clone(), member, period, recorder.clone(), stop.clone()));
         }
         LeaseWatch { tasks, stop }
     }

@@ -36,6 +36,8 @@ pub enum Load {
     Light,
     /// For the simulator, where requests take hardly any virtual time but cost real CPU time.
     Sparse,
+    /// For thousands of simulated runs, which do not need to show steady service.
+    Trickle,
 }
 
 impl Load {
@@ -45,6 +47,7 @@ impl Load {
             Load::Heavy => 1,
             Load::Light => 6,
             Load::Sparse => 16,
+            Load::Trickle => 96,
         }
     }
 }

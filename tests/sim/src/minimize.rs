@@ -45,7 +45,10 @@ pub(crate) fn minimize(
 }
 
 /// Leaves out ever smaller groups of `faults`, and returns those without which a run no longer `fails`.
-pub fn fewest<T: Clone, E>(mut faults: Vec<T>, mut fails: impl FnMut(&[T]) -> Result<bool, E>) -> Result<Vec<T>, E> {
+pub fn fewest<T: Clone, E>(
+    mut faults: Vec<T>,
+    mut fails: impl FnMut(&[T]) -> Result<bool, E>,
+) -> Result<Vec<T>, E> {
     let mut size = faults.len();
     while size > 0 {
         let mut end = faults.len();

@@ -5,9 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use component_base::env;
 use client::kube::Client;
 use client::{HeldLease, ObjectKey, Recorder, catch_panic, quarantine, while_held};
+use component_base::env;
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -10,7 +10,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use component_base::env;
 use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::api::resource::v1::{
@@ -22,6 +21,7 @@ use client::kube::{self, Client, ResourceExt};
 use client::resource_claims::{self as claims, FINALIZER};
 use client::{Informer, Informers, ObjectKey};
 use component_base::Backoff;
+use component_base::env;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -214,7 +214,9 @@ impl DeviceBinder {
         allocation.allocation_timestamp = Some(Time(env::now()));
         let results = allocation.devices.iter_mut().flat_map(|devices| devices.results.iter_mut().flatten());
         for share in results.filter(|result| result.consumed_capacity.is_some()) {
-            share.share_id = Some(uuid::Builder::from_random_bytes(env::rng().u128(..).to_le_bytes()).into_uuid().to_string());
+            share.share_id = Some(
+                uuid::Builder::from_random_bytes(env::rng().u128(..).to_le_bytes()).into_uuid().to_string(),
+            );
         }
         let mut patch = claims::reserve_patch(&claim, pod);
         patch["status"]["allocation"] = json!(allocation);

@@ -4,6 +4,7 @@
 
 use apimachinery::{ApiError, StatusReason};
 use auth::UserInfo;
+use cluster_probes::Mutant;
 use http::HeaderMap;
 use store_api::Term;
 
@@ -33,6 +34,7 @@ pub(super) fn fencing_token(
         Some(_) if !is_fenced => {
             Err(forbidden(format!("the Xebec-Fence header is not accepted from {:?}", user.name)))
         }
+        Some(_) if Mutant::FencingTokenIgnored.is_active() => Ok(None),
         Some(value) => match value.to_str().ok().and_then(|text| text.trim().parse().ok()) {
             Some(term) => Ok(Some(Term(term))),
             None => Err(ApiError::bad_request("the Xebec-Fence header must be a Raft term")),

@@ -16,12 +16,12 @@ use std::io::{self, BufRead, Read, Write};
 use std::path::Path;
 use std::time::SystemTime;
 
-use component_base::env;
 use age::{DecryptError, Decryptor, EncryptError, Encryptor};
 use age_core::format::{FileKey, Stanza};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use component_base::BlockingQueue;
+use component_base::env;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use registry::encryption::POLICY_KEY;
 use store::Revision;
@@ -154,7 +154,8 @@ impl Sealer {
 
     /// Returns the archive up to the first byte of the snapshot.
     fn archive_head(&self, snapshot_bytes: u64) -> io::Result<Vec<u8>> {
-        let now = SystemTime::from(env::now()).duration_since(SystemTime::UNIX_EPOCH).map_err(io::Error::other)?;
+        let now =
+            SystemTime::from(env::now()).duration_since(SystemTime::UNIX_EPOCH).map_err(io::Error::other)?;
         let mut archive = tar::Builder::new(Vec::new());
         let mut append = |path: &Path, size: u64, content: &[u8]| {
             let mut header = tar::Header::new_gnu();

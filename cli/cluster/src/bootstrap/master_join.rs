@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use component_base::env;
 use anyhow::{Context, Result, ensure};
 use auth::{BootstrapToken, JoinToken};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use component_base::env;
 use http::Uri;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -1,11 +1,11 @@
 //! Creates, lists and deletes join tokens, for `xebec token`. Those of workers are bootstrap token Secrets, as in
 //! kubeadm; those of masters have an endpoint of their own.
 
-use component_base::env;
 use anyhow::{Context, Result, bail, ensure};
 use auth::JoinToken;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use component_base::env;
 use futures::future::LocalBoxFuture;
 use http::{Method, StatusCode};
 use jiff::{SignedDuration, Timestamp};

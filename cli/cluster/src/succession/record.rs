@@ -1,7 +1,7 @@
 //! The state of a succession in a standalone master's `--dir`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -109,6 +109,6 @@ pub fn how_to_proceed(dir: &Path, awaited: &BTreeSet<Peer>) -> String {
          --dir {}`",
         list(awaited),
         Vec::from_iter(names).join(" "),
-        fs::canonicalize(dir).as_deref().unwrap_or(dir).display()
+        std::path::absolute(dir).as_deref().unwrap_or(dir).display()
     )
 }

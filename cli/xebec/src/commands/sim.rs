@@ -73,10 +73,10 @@ pub(crate) struct Sim {
     )]
     crash_states: Option<u8>,
     /// Inject a known bug. `store` passes only if it detects that disks acknowledge writes before fsync (early-sync), or
-    /// lose all data on power failure (empty-disk). Otherwise it names a bug that `make mutants` has planted.
+    /// lose all data on power failure (empty-disk). Otherwise it names a bug that `make cluster-mutants` has planted.
     #[arg(long, value_name = "BUG", num_args = 0..=1, default_missing_value = "early-sync")]
     mutant: Option<String>,
-    /// What `make mutants` runs: search for each of these planted bugs, or for all.
+    /// What `make cluster-mutants` runs: search for each of these planted bugs, or for all.
     #[arg(long, hide = true, num_args = 0.., conflicts_with = "mutant")]
     find_mutants: Option<Vec<String>>,
     /// What this command starts for each seed of a cluster.

@@ -2,6 +2,7 @@
 
 mod applications;
 mod build;
+mod cluster;
 mod controllers;
 mod evidence;
 mod import;

@@ -105,6 +105,8 @@ impl Evidence {
         recorder.finding("controllers write only in their own term", &audited, verdict);
         let verdict = rules::check_lost_nodes(&recorder.history(), &writes);
         recorder.finding("only a silent worker is declared lost", &audited, verdict);
+        let verdict = rules::check_write_rate(&recorder.history(), &writes);
+        recorder.finding("no object is written in a tight loop", &audited, verdict);
         let verdict = rules::check_virtual_ip(&recorder.history(), &self.sightings.borrow());
         recorder.finding(
             "a former holder gives up the virtual IP",

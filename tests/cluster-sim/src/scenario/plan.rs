@@ -3,6 +3,7 @@
 //! Each run uses a random subset of the kinds of fault, which reaches deeper states than using all of them would (Groce
 //! et al., "Swarm Testing", ISSTA 2012). Each fault has a seed of its own, so that shrinking can leave others out.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -44,6 +45,7 @@ pub(crate) enum Kind {
     IsolateMaster,
     IsolateWorker,
     Split,
+    LoseQuorum,
     CutLink,
     Delay,
     Hold,
@@ -73,10 +75,11 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Every kind, with the weight of its choice.
-    const WEIGHTS: [(Kind, usize); 28] = [
+    const WEIGHTS: [(Kind, usize); 29] = [
         (Kind::IsolateMaster, 3),
-        (Kind::IsolateWorker, 4),
-        (Kind::Split, 3),
+        (Kind::IsolateWorker, 6),
+        (Kind::Split, 2),
+        (Kind::LoseQuorum, 4),
         (Kind::CutLink, 2),
         (Kind::Delay, 2),
         (Kind::Hold, 1),
@@ -89,9 +92,9 @@ impl Kind {
         (Kind::Pause, 3),
         (Kind::Stutter, 2),
         (Kind::KillChild, 1),
-        (Kind::StaleControllers, 2),
-        (Kind::HungControllers, 3),
-        (Kind::ClockJump, 3),
+        (Kind::StaleControllers, 3),
+        (Kind::HungControllers, 4),
+        (Kind::ClockJump, 8),
         (Kind::SlowCpu, 1),
         (Kind::SlowDisk, 1),
         (Kind::FullDisk, 1),
@@ -108,6 +111,17 @@ impl Kind {
     /// data of a majority.
     fn changes_membership(self) -> bool {
         matches!(self, Kind::Corrupt | Kind::Wipe | Kind::Replace | Kind::ExtraMaster)
+    }
+
+    /// Returns ranges of milliseconds to choose from. They lie around the deadlines that the fault can reach: those of an
+    /// election, a request, a fence, a handover, and a node's grace period.
+    fn durations(self) -> &'static [Range<u64>] {
+        match self {
+            Kind::IsolateWorker => &[2_000..14_000, 14_000..30_000, 52_000..60_000, 52_000..75_000],
+            Kind::LoseQuorum => &[2_000..14_000, 14_000..25_000, 20_000..35_000],
+            Kind::HungControllers => &[2_000..30_000, 36_000..45_000, 36_000..60_000],
+            _ => &[100..2_000, 2_000..14_000, 14_000..30_000, 36_000..75_000],
+        }
     }
 
     pub(crate) fn name(self) -> String {
@@ -189,8 +203,7 @@ fn draw_faults(random: &mut Rng, end: Duration) -> Vec<PlannedFault> {
         if kind.changes_membership() {
             kinds.retain(|kind| !kind.changes_membership());
         }
-        // The ranges lie around an election timeout, a request timeout, a fence's deadline and a node's grace period.
-        let milliseconds = pick(random, &[100..2_000, 2_000..14_000, 14_000..30_000, 36_000..75_000]);
+        let milliseconds = pick(random, kind.durations());
         let duration = Duration::from_millis(random.u64(milliseconds)).min(end - at);
         faults.push(PlannedFault { number: faults.len() + 1, kind, at, duration, seed: random.u64(..) });
         at += Duration::from_millis(random.u64(..20_000));

@@ -40,7 +40,9 @@ impl Goal {
 
     fn limit(self) -> Duration {
         Duration::from_secs(match self {
-            Goal::MastersServe | Goal::StatusIsHealthy => 30,
+            Goal::MastersServe => 30,
+            // A worker reports a clone for 25 s after its last sign, and three intervals of 10 s can add to that.
+            Goal::StatusIsHealthy => 60,
             // A worker that has rebooted waits for up to 31 s before it takes its Lease (ADR 31).
             Goal::WorkersFollow => 45,
             // Containers that faults have killed, and the pods of Jobs, restart with Kubernetes' backoff.

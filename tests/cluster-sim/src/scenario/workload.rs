@@ -49,7 +49,10 @@ pub(super) async fn deploy(context: &Context) -> Result<()> {
     for (path, object) in objects {
         context.api().write(Method::POST, path, &object).await?;
     }
-    Ok(())
+    // No fault has begun, so no pod of this Job has a reason to fail.
+    context.api().write(Method::POST, JOBS, &job("strict", 0)).await?;
+    sleep(Duration::from_millis(200)).await;
+    context.api().write(Method::PATCH, &format!("{JOBS}/strict"), &json!({"spec": {"parallelism": 1}})).await
 }
 
 /// Makes a change every few seconds for `duration`.
@@ -124,10 +127,7 @@ async fn compete_for_volume(context: &Context, number: u16) {
 /// Starts a Job and disturbs it at once.
 async fn run_job(context: &Context, random: &mut Rng) {
     let name = format!("job-{}", random.u16(..));
-    let mut template = template(&name);
-    template["spec"]["restartPolicy"] = json!("OnFailure");
-    let spec = json!({"completions": 2, "parallelism": 2, "backoffLimit": 100, "podReplacementPolicy": "Failed", "template": template});
-    send(context, Method::POST, JOBS, Some(json!({"metadata": {"name": name}, "spec": spec}))).await;
+    send(context, Method::POST, JOBS, Some(job(&name, 100))).await;
     sleep(Duration::from_millis(random.u64(..1000))).await;
     if random.bool() {
         delete_pods(context, &name).await;
@@ -152,6 +152,21 @@ fn workload(name: &str, replicas: Option<u8>) -> Value {
         spec["replicas"] = json!(replicas);
     }
     json!({"metadata": {"name": name}, "spec": spec})
+}
+
+fn job(name: &str, backoff_limit: u32) -> Value {
+    let mut template = template(name);
+    template["spec"]["restartPolicy"] = json!("OnFailure");
+    json!({
+        "metadata": {"name": name},
+        "spec": {
+            "completions": 2,
+            "parallelism": 2,
+            "backoffLimit": backoff_limit,
+            "podReplacementPolicy": "Failed",
+            "template": template,
+        },
+    })
 }
 
 fn template(app: &str) -> Value {

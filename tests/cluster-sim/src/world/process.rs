@@ -29,7 +29,7 @@ use super::host::Host;
 use super::threads::{self, Pool};
 
 /// The time from waking a process until it runs. It varies the order of processes, as a kernel's scheduler does.
-const WAKE_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_micros(300);
+const WAKE_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_millis(1);
 /// The number of times that a runtime may look for I/O within a step. Tasks that keep yielding to each other then
 /// continue after [`TIME_SLICE`], so that they cannot stop the clock.
 const TURNS_PER_STEP_MAX: u32 = 1000;

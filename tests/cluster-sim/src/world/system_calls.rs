@@ -100,13 +100,16 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
     0
 }
 
-/// The cryptographic library does not call this function, so TLS keys and signatures differ from run to run.
 unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
     if Process::try_current().is_none() || length == 0 {
         return unsafe { (original().getrandom)(buffer, length, flags) };
     }
+    unsafe { fill(buffer, length, events::random()) }
+}
+
+unsafe fn fill(buffer: *mut c_void, length: usize, seed: u64) -> isize {
     let mut bytes = vec![0; length];
-    fastrand::Rng::with_seed(events::random()).fill(&mut bytes);
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
     unsafe { buffer.cast::<u8>().copy_from_nonoverlapping(bytes.as_ptr(), length) };
     length.cast_signed()
 }
@@ -156,6 +159,11 @@ unsafe extern "C" fn syscall(
     fifth: c_long,
     sixth: c_long,
 ) -> c_long {
+    if number == libc::SYS_getrandom && second > 0 && Process::try_current().is_some() {
+        // The cryptographic library takes this way, and how often depends on the CPU, so it must not advance the world's
+        // generator. It also has other sources, which is why TLS keys and signatures differ from run to run.
+        return unsafe { fill(first as *mut c_void, second as usize, events::trace_hash()) } as c_long;
+    }
     let is_wait =
         matches!(second as c_int & libc::FUTEX_CMD_MASK, libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET);
     if number == libc::SYS_futex && is_wait {

@@ -109,19 +109,20 @@ pub(super) async fn hung_controllers(fault: &mut Injection<'_>) {
     nodes[0].controllers().iter().for_each(Process::resume);
 }
 
-/// Steps a wall clock, sometimes across a restart, and later corrects it.
-pub(super) async fn clock_jump(fault: &mut Injection<'_>) {
+/// Steps a wall clock, sometimes across a reboot, and later corrects it.
+pub(super) async fn clock_jump(fault: &mut Injection<'_>) -> Result<()> {
     let nodes = [fault.node()];
-    let seconds = pick(&mut fault.random, &[-3600, -120, -45, 45, 120, 3600, 3600]);
+    let seconds = pick(&mut fault.random, &[-3600, -3600, -45, 45, 120, 3600, 3600]);
     let mut action = format!("shift the wall clock by {seconds} s on");
     nodes[0].host.shift_wall_clock(seconds);
     if fault.random.bool() && fault.claim(&nodes) {
-        nodes[0].stop(Stop::Terminate).await;
+        nodes[0].power_off()?;
         nodes[0].start();
-        action = format!("restart and {action}");
+        action = format!("reboot and {action}");
     }
     fault.last(&action, &nodes).await;
     nodes[0].host.shift_wall_clock(0);
+    Ok(())
 }
 
 pub(super) async fn slow_cpu(fault: &mut Injection<'_>) {

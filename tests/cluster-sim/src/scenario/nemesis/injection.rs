@@ -30,7 +30,7 @@ pub(super) struct Shared {
     cuts: RefCell<BTreeMap<usize, Vec<Link>>>,
 }
 
-/// A fault in progress. Dropping it ends its entry, its claim and its cuts.
+/// A fault in progress. Dropping it ends it.
 pub(super) struct Injection<'a> {
     pub(super) context: &'a Context,
     pub(super) random: Rng,
@@ -129,13 +129,12 @@ impl<'a> Injection<'a> {
         self.begin(action, victims);
         sleep(self.duration).await;
     }
-}
 
-impl Drop for Injection<'_> {
-    fn drop(&mut self) {
+    /// Ends the fault's entry, its claim and its cuts.
+    pub(super) fn end(&mut self) {
         self.shared.claims.borrow_mut().remove(&self.planned.number);
         self.cut(Vec::new());
-        let Some(entry) = self.entry else { return };
+        let Some(entry) = self.entry.take() else { return };
         let Context { recorder, cluster, .. } = self.context;
         recorder.end_fault(entry);
         let Fault { description, from, members, workers, .. } = recorder.history().faults[entry].clone();
@@ -147,6 +146,12 @@ impl Drop for Injection<'_> {
         {
             self.context.record_outage(&description, from, limit);
         }
+    }
+}
+
+impl Drop for Injection<'_> {
+    fn drop(&mut self) {
+        self.end();
     }
 }
 

@@ -95,7 +95,7 @@ pub(super) async fn clone_worker(fault: &mut Injection<'_>) -> Result<()> {
     clone.start();
     fault.begin("boot a clone of", &workers);
     sleep(fault.duration / 2).await;
-    if fault.random.bool() {
+    if fault.random.u8(..3) > 0 {
         workload::delete_pods(fault.context, FENCED).await;
     }
     sleep(fault.duration / 2).await;

@@ -36,15 +36,24 @@ pub(super) async fn isolate_worker(fault: &mut Injection<'_>) {
     isolate(fault, &side).await;
 }
 
-/// Splits the cluster in two at random, or cuts all masters off from each other.
+/// Cuts all masters off from each other. When the quorum returns, it often cuts off a worker, whose fenced pods have been
+/// running on the masters' promises.
+pub(super) async fn lose_quorum(fault: &mut Injection<'_>) {
+    let masters = fault.context.cluster.masters();
+    fault.cut((0..masters.len()).flat_map(|master| separate(masters.len(), &[master])).collect());
+    fault.expect_notice(&masters);
+    fault.last("cut all links between", &masters).await;
+    fault.end();
+    if fault.random.u8(..3) > 0 {
+        fault.duration = fault.milliseconds(10_000..20_000);
+        isolate_worker(fault).await;
+    }
+}
+
+/// Splits the cluster in two at random.
 pub(super) async fn split(fault: &mut Injection<'_>) {
     let cluster = &fault.context.cluster;
     let mut masters = cluster.masters();
-    if fault.random.bool() {
-        fault.cut((0..masters.len()).flat_map(|master| separate(masters.len(), &[master])).collect());
-        fault.expect_notice(&masters);
-        return fault.last("cut all links between", &masters).await;
-    }
     fault.random.shuffle(&mut masters);
     masters.truncate(masters.len() / 2);
     let workers = cluster.workers().into_iter().filter(|_| fault.random.bool());
