@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use client::quarantine::{Strikes, Suspect};
 use cluster::pki::reloading::Reloading;
 use cluster::pki::x509::CertKeyPair;
+use component_base::health::Stall;
 use component_base::process::{Child, KILL_TIMEOUT, Pid, Program, Restart, supervise};
 use component_base::{Backoff, Impact, Job, Task};
 use store::{Consistency, StoreHandle};
@@ -68,6 +69,7 @@ impl Supervisor {
             task: task.clone(),
             strikes: Strikes::default(),
             patience: SILENT_CHECKS_KILLED,
+            stall: None,
             current: None,
         };
         supervise(&mut program, RESTART, Duration::ZERO, &task).await;
@@ -80,6 +82,9 @@ struct Controllers {
     strikes: Strikes,
     /// The number of silent checks after which the process is killed.
     patience: u32,
+    /// Lasts until the next heartbeat, even across a restart. A replacement that hangs too would otherwise look healthy at
+    /// first, which starts the time until a handover again.
+    stall: Option<Stall>,
     current: Option<Instance>,
 }
 
@@ -118,7 +123,6 @@ impl Program for Controllers {
     async fn monitor(&mut self, pid: Pid) -> Restart {
         let Supervisor { settings, ca, gateway, host, .. } = &self.supervisor;
         let mut silent_checks = 0;
-        let mut stall = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let limit = settings.memory_limit;
@@ -130,13 +134,13 @@ impl Program for Controllers {
             }
             if gateway.take_heartbeat() {
                 silent_checks = 0;
-                drop(stall.take());
+                self.stall = None;
             } else {
                 silent_checks += 1;
             }
             let silence = CHECK_INTERVAL * silent_checks;
-            if silent_checks == SILENT_CHECKS_STALLED {
-                stall =
+            if silent_checks == SILENT_CHECKS_STALLED && self.stall.is_none() {
+                self.stall =
                     Some(self.task.stall("the controller process sends no heartbeat".to_owned(), silence));
             }
             if silent_checks == self.patience {
