@@ -145,29 +145,28 @@ pub fn check_virtual_ip(history: &History, sightings: &[Sighting]) -> Verdict {
     Verdict::Pass
 }
 
-/// Checks that the victim of each fault called `nemesis` was rid of the lease after [`HANDOVER_SECONDS`], unless
-/// another fault of a master interfered.
+/// Checks that the victim of the first fault called `nemesis` was rid of the lease after [`HANDOVER_SECONDS`], unless
+/// another fault of a master interfered. Later handovers are held off on purpose, so that the lease does not rotate.
 pub fn check_handovers(history: &History, nemesis: &str) -> Verdict {
-    for fault in history.faults.iter().filter(|fault| fault.nemesis == nemesis) {
-        let deadline = fault.from + HANDOVER_SECONDS * SECOND;
-        let interferes = |other: &Fault| {
-            other != fault
-                && !other.members.is_empty()
-                && other.from < deadline
-                && other.until + CALM > fault.from
-        };
-        if fault.until < deadline || history.faults.iter().any(interferes) {
-            continue;
-        }
-        let is_kept = |term: &LeaseClaim| {
-            fault.members.contains(&term.member) && (term.from..term.until).contains(&deadline)
-        };
-        if let Some(term) = terms(history).into_iter().find(is_kept) {
-            let what = format!("the lease did not move during: {}", fault.description);
-            return Verdict::violation_by(what, [highlight_term(history, &term)]);
-        }
+    let Some(fault) = history.faults.iter().find(|fault| fault.nemesis == nemesis) else {
+        return Verdict::Pass;
+    };
+    let deadline = fault.from + HANDOVER_SECONDS * SECOND;
+    let interferes = |other: &Fault| {
+        other != fault
+            && !other.members.is_empty()
+            && other.from < deadline
+            && other.until + CALM > fault.from
+    };
+    if fault.until < deadline || history.faults.iter().any(interferes) {
+        return Verdict::Pass;
     }
-    Verdict::Pass
+    let is_kept = |term: &LeaseClaim| {
+        fault.members.contains(&term.member) && (term.from..term.until).contains(&deadline)
+    };
+    let Some(term) = terms(history).into_iter().find(is_kept) else { return Verdict::Pass };
+    let what = format!("the lease did not move during: {}", fault.description);
+    Verdict::violation_by(what, [highlight_term(history, &term)])
 }
 
 /// What one version of an object holds exclusively.
