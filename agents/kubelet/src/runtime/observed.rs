@@ -14,7 +14,7 @@ use crate::pod::identity::{self, CONTAINER_HASH, CONTAINER_NAME, POD_UID, RESTAR
 pub(crate) struct Observed {
     /// Ordered newest first.
     pub(crate) sandboxes: Vec<Sandbox>,
-    /// Ordered newest first.
+    /// The instances of each container are ordered newest first.
     pub(crate) containers: Vec<Container>,
 }
 
@@ -120,7 +120,10 @@ impl Observed {
 /// Reads the state of the pod with `uid` from the runtime.
 pub(crate) async fn observe(cri: &dyn Cri, uid: &str) -> Result<Observed, CriError> {
     let mut listed = cri.sandboxes(&[(POD_UID, uid)]).await?;
-    listed.sort_by_key(|sandbox| std::cmp::Reverse(sandbox.created_at));
+    // The attempt comes first, because a host without a battery boots with its clock behind the older sandboxes.
+    let attempt_of =
+        |sandbox: &cri::PodSandbox| sandbox.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
+    listed.sort_by_key(|sandbox| std::cmp::Reverse((attempt_of(sandbox), sandbox.created_at)));
     let mut sandboxes = Vec::new();
     for sandbox in listed {
         let ready = sandbox.state == i32::from(cri::PodSandboxState::SandboxReady);
@@ -133,7 +136,7 @@ pub(crate) async fn observe(cri: &dyn Cri, uid: &str) -> Result<Observed, CriErr
                 Err(error) => return Err(error),
             }
         }
-        let attempt = sandbox.metadata.map(|metadata| metadata.attempt).unwrap_or_default();
+        let attempt = attempt_of(&sandbox);
         sandboxes.push(Sandbox { id: sandbox.id, ready, attempt, ips });
     }
 
@@ -142,7 +145,7 @@ pub(crate) async fn observe(cri: &dyn Cri, uid: &str) -> Result<Observed, CriErr
         let Some(status) = cri.container_status(&listed.id).await? else { continue };
         containers.push((status.created_at, container(listed.pod_sandbox_id, status)));
     }
-    containers.sort_by_key(|(created, _)| std::cmp::Reverse(*created));
+    containers.sort_by_key(|(created, container)| std::cmp::Reverse((container.attempt, *created)));
     Ok(Observed { sandboxes, containers: containers.into_iter().map(|(_, container)| container).collect() })
 }
 
