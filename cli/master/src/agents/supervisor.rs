@@ -39,6 +39,8 @@ const SILENT_CHECKS_KILLED: u32 = 30;
 /// A starved process is silent too, and a restart only adds to its work. The number therefore doubles after each such
 /// kill for which no object is to blame, up to two minutes. A healthier master takes the lease long before.
 const SILENT_CHECKS_MAX: u32 = 240;
+/// The number of heartbeats that show a process to work. The first is sent before it has seen any object.
+const HEARTBEATS_TO_RECOVER: u32 = 3;
 /// The longest pause is short, because no controllers run meanwhile.
 const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,7 +84,7 @@ struct Controllers {
     strikes: Strikes,
     /// The number of silent checks after which the process is killed.
     patience: u32,
-    /// Lasts until the next heartbeat, even across a restart. A replacement that hangs too would otherwise look healthy at
+    /// Outlasts a restart, until [`HEARTBEATS_TO_RECOVER`]. A replacement that hangs too would otherwise look healthy at
     /// first, which starts the time until a handover again.
     stall: Option<Stall>,
     current: Option<Instance>,
@@ -122,7 +124,7 @@ impl Program for Controllers {
 
     async fn monitor(&mut self, pid: Pid) -> Restart {
         let Supervisor { settings, ca, gateway, host, .. } = &self.supervisor;
-        let mut silent_checks = 0;
+        let (mut silent_checks, mut heartbeats) = (0, 0);
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let limit = settings.memory_limit;
@@ -134,7 +136,10 @@ impl Program for Controllers {
             }
             if gateway.take_heartbeat() {
                 silent_checks = 0;
-                self.stall = None;
+                heartbeats = HEARTBEATS_TO_RECOVER.min(heartbeats + 1);
+                if heartbeats == HEARTBEATS_TO_RECOVER {
+                    self.stall = None;
+                }
             } else {
                 silent_checks += 1;
             }
