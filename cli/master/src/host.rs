@@ -28,6 +28,10 @@ use crate::agents::protocol::Settings;
 pub trait MasterHost: Send + Sync {
     /// Returns the cores and the memory that the master may use.
     fn size(&self) -> Host;
+    /// Returns the size of the old values that the store keeps in memory, if it is not the store's default.
+    fn resident_history_bytes(&self) -> Option<u64> {
+        None
+    }
     /// Returns the runtime of the store.
     fn store_runtime(&self) -> Handle;
     /// Returns the runtime that serves the requests of the controller process.

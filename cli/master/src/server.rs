@@ -190,7 +190,12 @@ async fn run_components(
         allowed = Box::pin(lineage.wait_until_may_serve()) => allowed?,
         () = &mut stop_request => return Ok(Ending::Stopped),
     }
-    let starting = wiped_master_rejoin::start_member(config, &args.timeouts, &args.history);
+    let starting = wiped_master_rejoin::start_member(
+        config,
+        &args.timeouts,
+        &args.history,
+        host.resident_history_bytes(),
+    );
     let store = tokio::select! {
         started = TokioContext::new(starting, store_runtime.clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.

@@ -291,7 +291,8 @@ impl Lineage {
         succession.remember(&*learned);
         let (at_endpoint, replies) =
             tokio::join!(self.ask_peers(&client), self.tell_former(&client, &succession));
-        let round = Round { replies: replies?, at_endpoint: at_endpoint? };
+        let round =
+            Round { replies: replies?, at_endpoint: at_endpoint.as_ref().cloned().unwrap_or_default() };
         let (own, mut running) = (shared.generation(), Vec::new());
         for (master, reply) in succession.find_running(&own, &round) {
             running.push(format!("former master {master} {}", describe(&own, reply)));
@@ -300,7 +301,7 @@ impl Lineage {
         if !running.is_empty() {
             bail!("{}", running.join("; "));
         }
-        Ok(())
+        at_endpoint.map(drop)
     }
 
     /// Takes in the announcement in `body`, and responds with this master's own.

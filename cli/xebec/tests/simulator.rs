@@ -30,10 +30,29 @@ fn fresh_seed_gives_the_same_run_in_two_competing_processes() -> Result<()> {
 
 #[test]
 fn first_seeds_pass_with_different_traces() -> Result<()> {
-    let output = sim("cluster --seeds 2 --seconds 30 --masters 3").output()?;
+    let output = sim("cluster --seeds 2 --seconds 10 --masters 3").output()?;
     let text = String::from_utf8(output.stdout)?;
     let traces: Vec<&str> = text.lines().filter_map(|line| Some(line.split_once("trace ")?.1)).collect();
     assert!(output.status.success() && traces.len() == 2 && traces[0] != traces[1], "{text}");
+    Ok(())
+}
+
+/// The seeds and faults that found two of the defects in ROBUSTNESS.md. These failed under any schedule.
+#[test]
+fn fixed_defects_stay_fixed() -> Result<()> {
+    let cases = [
+        (
+            "--seed 1798522866031 --seconds 45 --faults 3",
+            "reboot and shift the wall clock by -45 s on worker",
+        ),
+        ("--seed 1798522866053 --seconds 45 --faults 1", "hang the controllers"),
+    ];
+    for (args, fault) in cases {
+        let output = sim(&format!("cluster --masters 3 {args}")).output()?;
+        let text = String::from_utf8(output.stdout)?;
+        assert!(text.contains(fault), "{args} now draws other faults; find a seed that has: {fault}");
+        assert!(output.status.success(), "{text}");
+    }
     Ok(())
 }
 

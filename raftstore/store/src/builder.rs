@@ -55,6 +55,7 @@ pub struct Builder {
     request_timeout: Duration,
     quota_bytes: Option<u64>,
     retention: Option<Retention>,
+    resident_history_bytes: Option<u64>,
     snapshot_count: Option<u64>,
     snapshot_catchup_entries: Option<u64>,
     feature_level: Option<u32>,
@@ -80,6 +81,7 @@ impl Store {
             request_timeout: DEFAULT_REQUEST_TIMEOUT,
             quota_bytes: None,
             retention: Some(Retention::default()),
+            resident_history_bytes: None,
             snapshot_count: None,
             snapshot_catchup_entries: None,
             feature_level: None,
@@ -157,6 +159,12 @@ impl Builder {
     /// retained for at least 10 minutes and at most an hour.
     pub fn auto_compaction(mut self, retention: Option<Retention>) -> Builder {
         self.retention = retention;
+        self
+    }
+
+    /// Sets the size of the old values that stay in memory. Older ones move to the disk. Defaults to 8 MiB.
+    pub fn resident_history_bytes(mut self, bytes: u64) -> Builder {
+        self.resident_history_bytes = Some(bytes);
         self
     }
 
@@ -348,6 +356,9 @@ impl Builder {
         config.retention.clone_from(&self.retention);
         if let Some(bytes) = self.quota_bytes {
             config.quota_bytes = bytes;
+        }
+        if let Some(bytes) = self.resident_history_bytes {
+            config.archive.resident_bytes = bytes;
         }
         if let Some(count) = self.snapshot_count {
             config.snapshots.log_entries = count;

@@ -25,6 +25,9 @@ fn is_attempt(operation: &Operation) -> bool {
 impl Availability {
     /// Measures a history.
     pub fn of(history: &History) -> Availability {
+        if history.has_few_writes {
+            return Availability::default();
+        }
         let mut calls = Vec::new();
         let mut acknowledged = Vec::new();
         let mut end = 0;

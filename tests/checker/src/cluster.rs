@@ -117,6 +117,16 @@ pub fn check_write_rate(history: &History, writes: &[ServedWrite]) -> Verdict {
     Verdict::Pass
 }
 
+/// Checks that no pod got more sandboxes than the faults explain, which is two for each. `pods` has the UID of the pod of
+/// each sandbox.
+pub fn check_sandboxes(history: &History, mut pods: Vec<String>) -> Verdict {
+    pods.sort();
+    match pods.chunk_by(String::eq).find(|same| same.len() > 1 + 2 * history.faults.len()) {
+        Some(same) => Verdict::violation(format!("pod {} got {} sandboxes", same[0], same.len()), ""),
+        None => Verdict::Pass,
+    }
+}
+
 /// A moment at which a master had the virtual IP.
 #[derive(Clone, Copy, Debug)]
 pub struct Sighting {

@@ -88,6 +88,9 @@ pub struct History {
     /// The rules that the run is designed to violate, each with the reason. They still count toward the verdict.
     #[serde(default)]
     pub expected_violations: BTreeMap<String, String>,
+    /// Whether clients wrote too seldom for the pauses between their writes to say anything about availability.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_few_writes: bool,
     /// How often the run reached each state that its faults aim at. It is shown in reports and not checked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub coverage: BTreeMap<String, u64>,

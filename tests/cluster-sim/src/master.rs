@@ -65,6 +65,11 @@ impl MasterHost for SimulatedHost {
         component_base::host::Host { cores: 2, memory_bytes: 4 << 30 }
     }
 
+    /// All history stays in memory, because sled starts threads that the simulator cannot schedule.
+    fn resident_history_bytes(&self) -> Option<u64> {
+        Some(self.size().memory_bytes)
+    }
+
     fn store_runtime(&self) -> Handle {
         Handle::current()
     }

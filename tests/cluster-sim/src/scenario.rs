@@ -28,6 +28,8 @@ use self::plan::{Plan, RandomFaults};
 /// Runs `seed`, and narrates it to `print`.
 pub(crate) async fn run(seed: u64, options: &RandomFaults, print: Printer) -> Result<Run> {
     let recorder = Recorder::simulated(print);
+    let caveat = "Clients send only a few requests a second, so this report does not measure availability.";
+    recorder.history().caveats.push(caveat.to_owned());
     let outcome = Box::pin(play(seed, &Plan::draw(seed, options), &recorder)).await;
     Run::conclude("cluster", "xebec", seed, options.replay_command(seed), &recorder, Some(outcome))
 }
@@ -73,9 +75,10 @@ async fn go_through(
         context.recorder.phase("Recover");
         has_converged = recovery::recover(context, "the faults").await;
     }
+    let caught_up = evidence.catch_up(context).await;
     let recorded = recording.finish(Vec::new()).await;
     evidence.judge_safety(context);
-    recorded?;
+    recorded.and(caught_up)?;
     if let (true, Some(saved)) = (has_converged, saved) {
         Box::pin(disaster::strike(context, saved)).await?;
         recovery::recover(context, "the disaster").await;

@@ -56,6 +56,11 @@ impl Machine {
         self.kernel.services.lock().route(address)
     }
 
+    /// Returns the UID of the pod of each sandbox that this machine has created.
+    pub(crate) fn sandbox_history(&self) -> Vec<String> {
+        self.kernel.containers().sandbox_history.clone()
+    }
+
     /// Returns every run of a container on this machine so far, in the order of their starts.
     pub(crate) fn runs(&self) -> Vec<ContainerRun> {
         self.kernel.containers().runs.clone()

@@ -22,10 +22,12 @@ use std::cell::RefCell;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 
 pub use self::events::{now, trace_hash};
 pub use self::host::Host;
@@ -36,6 +38,9 @@ const STACK_BYTES: usize = 64 << 20;
 const OPERATOR_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 /// The virtual time after which a scenario counts as stuck.
 const TIME_MAX: Duration = Duration::from_hours(25);
+/// The real time after which one event counts as stuck. The longest is the check of the history.
+const STEP_TIME_MAX: Duration = Duration::from_mins(5);
+const OPEN_FILES_MIN: u64 = 1024;
 
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
@@ -49,6 +54,11 @@ where
     T: Send + 'static,
     F: Future<Output = T> + 'static,
 {
+    let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    ensure!(
+        open_files >= OPEN_FILES_MIN,
+        "a simulation needs {OPEN_FILES_MIN} open files; raise `ulimit -Hn`"
+    );
     std::env::set_current_dir(dir)?;
     environment::install()?;
     system_calls::redirect()?;
@@ -59,8 +69,20 @@ where
     }));
     // The standard library draws the keys of its hash maps once for each thread, so the thread must be new.
     let thread = std::thread::Builder::new().name("simulation".to_owned()).stack_size(STACK_BYTES);
-    let running = thread.spawn(move || run_events(scenario))?;
-    running.join().map_err(|_| anyhow!("the simulator panicked: {}", panics().join("; ")))?
+    let (sender, result) = mpsc::channel();
+    thread.spawn(move || sender.send(run_events(scenario)))?;
+    loop {
+        let before = trace_hash();
+        match result.recv_timeout(STEP_TIME_MAX) {
+            Ok(result) => return result,
+            Err(RecvTimeoutError::Disconnected) => bail!("the simulator panicked: {}", panics().join("; ")),
+            Err(RecvTimeoutError::Timeout) => ensure!(
+                trace_hash() != before,
+                "a simulated process blocks or spins at {:?}; set XEBEC_LOG=debug to see which",
+                now()
+            ),
+        }
+    }
 }
 
 fn run_events<T: 'static, F: Future<Output = T> + 'static>(
@@ -78,6 +100,10 @@ fn run_events<T: 'static, F: Future<Output = T> + 'static>(
     });
     while operator.is_running() {
         ensure!(events::run_next(), "deadlock after {:?}: every process waits, and no timer is set", now());
+        ensure!(
+            !system_calls::is_real_disk_full(),
+            "the temporary directory is full; free space, or set TMPDIR"
+        );
         ensure!(now() < TIME_MAX, "the scenario did not end within {TIME_MAX:?} of simulated time");
     }
     result.take().with_context(|| format!("the scenario panicked: {}", panics().join("; ")))

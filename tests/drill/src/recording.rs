@@ -35,6 +35,7 @@ impl Recording {
         seed: u64,
     ) -> Result<Recording> {
         recorder.history().members = (1..).zip(names).collect();
+        recorder.history().has_few_writes = load == Load::Trickle;
         let since = record::now(&apis[0]).await?;
         let watches = apis
             .iter()

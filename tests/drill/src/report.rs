@@ -136,6 +136,9 @@ impl Run {
 
     /// Returns the longest wait for a write during each fault of members.
     pub fn outages(&self) -> Vec<Duration> {
+        if self.history.has_few_writes {
+            return Vec::new();
+        }
         let waits = Availability::of(&self.history).waits;
         let longest = |fault: &Fault| {
             let during = waits.iter().filter(|wait| wait.end > fault.from && wait.start < fault.until);

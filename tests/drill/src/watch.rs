@@ -53,7 +53,7 @@ impl Watch {
     }
 
     /// Returns the object of each event so far.
-    pub(crate) fn objects(&self) -> Vec<Value> {
+    pub fn objects(&self) -> Vec<Value> {
         self.events.lock().iter().map(|event| event["object"].clone()).collect()
     }
 

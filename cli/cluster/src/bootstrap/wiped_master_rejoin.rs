@@ -19,6 +19,7 @@ pub async fn start_member(
     config: &MasterConfig,
     timeouts: &TimeoutArgs,
     history: &HistoryArgs,
+    resident_history_bytes: Option<u64>,
 ) -> Result<Store> {
     x509::ensure_signed(&config.dir.join("peer.crt"), &config.pki.join("peer-ca.crt"))?;
     x509::ensure_signed(&config.dir.join("apiserver.crt"), &config.pki.join("ca.crt"))?;
@@ -32,7 +33,10 @@ pub async fn start_member(
             peer_tls::issued(&pki_dir, id, address.ip(), &[dir.join("peer.crt")])
         }
     };
-    let builder = timeouts.apply(config.store_builder(&config.data_dir()))?.listen_peers(address);
+    let mut builder = timeouts.apply(config.store_builder(&config.data_dir()))?.listen_peers(address);
+    if let Some(bytes) = resident_history_bytes {
+        builder = builder.resident_history_bytes(bytes);
+    }
     let started = history.apply(builder).per_member_tls(move |id| Ok(load_tls(id)?)).start().await;
     started.map_err(|error| explain(config, error))
 }

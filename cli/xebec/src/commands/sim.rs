@@ -28,6 +28,7 @@ const CLUSTER: &str = "cluster";
 /// Exit code 0: pass, 1: violation, 3: unknown.
 #[derive(Args, Clone, Debug)]
 #[command(mut_arg("seeds", |flag| flag.help("Number of consecutive seeds to run [default: 1 for a drill or with --seed, otherwise 20]")))]
+#[command(mut_arg("history", |flag| flag.help("Save the history of the narrated run to this file, for `xebec check lin`")))]
 pub(crate) struct Sim {
     /// A built-in drill (see `xebec drill list`), a drill file, `cluster` or `store`.
     #[arg(default_value = STORE)]
@@ -116,6 +117,10 @@ impl Sim {
             bail!("{flag} does not apply to `xebec sim {}`; omit it", self.subject);
         }
         ensure!(self.faults.is_none() || self.seeds() == 1, "--faults needs a single seed; pass --seed");
+        if let Some(file) = &self.report.html {
+            let has_dir = std::path::absolute(file)?.parent().is_some_and(Path::is_dir);
+            ensure!(has_dir, "--html {}: its directory does not exist", file.display());
+        }
         ensure!(matches!(self.masters, None | Some(3 | 5)), "--masters must be 3 or 5");
         Ok(())
     }
@@ -126,6 +131,11 @@ impl Sim {
             let seconds = self.seconds.unwrap_or(120);
             return Ok(Subject::Random(RandomFaults { seconds, masters, faults: self.faults.clone() }));
         }
+        ensure!(
+            drill::file::built_in(&self.subject).is_some() || Path::new(&self.subject).is_file(),
+            "{} is not `cluster`, `store`, a file or a built-in drill; see `xebec drill list`",
+            self.subject
+        );
         let drill = DrillArgs {
             source: self.subject.clone(),
             masters,

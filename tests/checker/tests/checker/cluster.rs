@@ -48,6 +48,15 @@ fn tight_loop_of_writes_is_a_violation() {
 }
 
 #[test]
+fn only_a_fault_explains_a_second_sandbox() {
+    let pods = ["a", "b", "a"].map(str::to_owned).to_vec();
+    assert!(
+        check_sandboxes(&History { faults: vec![Fault::default()], ..two_terms() }, pods.clone()).is_pass()
+    );
+    assert!(!check_sandboxes(&two_terms(), pods).is_pass());
+}
+
+#[test]
 fn former_holder_keeps_the_virtual_ip_only_briefly() {
     let passes =
         |member, at| check_virtual_ip(&two_terms(), &[Sighting { member, at: at * SECOND }]).is_pass();
@@ -90,7 +99,7 @@ fn status_must_notice_an_outage_within_one_term() {
         unnoticed_max: Duration::from_secs(10),
     }];
     let passes = |terms: [Option<u64>; 3]| {
-        let sample = |(index, healthy_in_term)| StatusSample {
+        let sample = |(index, healthy_in_term): (u64, _)| StatusSample {
             called: index * 8 * SECOND,
             returned: index * 8 * SECOND,
             healthy_in_term,

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use checker::cluster::{self as rules, Grant, HANDOVER_SECONDS, Sighting, StatusSample, VIRTUAL_IP_SECONDS};
 use checker::{PodChange, PodEvent, Tenure, pods, tenures};
 use client::json::{items, text};
@@ -17,10 +17,11 @@ use tokio::time::sleep;
 use super::context::Context;
 use super::plan::Kind;
 use super::workload::{CLAIMS, FENCED, PODS, SERVICES, SINGLE_WRITER};
-use crate::worker::ContainerRun;
+use crate::worker::{ContainerRun, Machine};
 use crate::world::{self, net};
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(4);
+const CATCH_UP_SECONDS: u32 = 15;
 const VIRTUAL_IP_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Evidence {
@@ -83,12 +84,25 @@ impl Evidence {
 
     pub(super) fn judge_status(&self, context: &Context) {
         let (samples, outages) = (self.statuses.borrow(), context.outages.borrow());
-        let evidence = format!("{} verdicts, {} outages", samples.len(), outages.len());
+        let evidence = format!("{} verdicts, {} faults that it must notice", samples.len(), outages.len());
         context.recorder.finding(
             "status notices what is broken",
             evidence,
             rules::check_status(&samples, &outages),
         );
+    }
+
+    /// Waits until the watch of pods has shown every pod that ever ran. The rules would otherwise pass for lack of events.
+    pub(super) async fn catch_up(&self, context: &Context) -> Result<()> {
+        let runs = context.cluster.container_runs();
+        for _ in 0..CATCH_UP_SECONDS {
+            let seen = self.watches.borrow()[0].objects();
+            if runs.iter().all(|run| seen.iter().any(|pod| pod["metadata"]["uid"] == run.uid)) {
+                return Ok(());
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+        bail!("the watch of pods has not caught up after {CATCH_UP_SECONDS} s")
     }
 
     /// Judges the rules that a disaster is allowed to break. The history must have its lease claims.
@@ -155,6 +169,11 @@ fn judge_containers(context: &Context) {
     for (rule, held) in rules {
         context.recorder.finding(rule, format!("{} containers", held.len()), tenures::check(held));
     }
+    let machines = workers.iter().filter_map(|worker| worker.machine());
+    let sandboxes: Vec<String> = machines.flat_map(Machine::sandbox_history).collect();
+    let evidence = format!("{} sandboxes", sandboxes.len());
+    let verdict = rules::check_sandboxes(&context.recorder.history(), sandboxes);
+    context.recorder.finding("no pod is started in a tight loop", evidence, verdict);
     context.recorder.history().tenures = fenced;
 }
 

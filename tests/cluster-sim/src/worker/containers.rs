@@ -75,6 +75,8 @@ pub(super) struct Containers {
     pub(super) by_id: BTreeMap<String, Container>,
     pub(super) images: BTreeSet<String>,
     pub(super) runs: Vec<ContainerRun>,
+    /// The UID of the pod of each sandbox that was ever created.
+    pub(super) sandbox_history: Vec<String>,
     pub(super) pod_cidr: Option<Subnet>,
     /// Notified when a container is killed, or the time of its exit is decided.
     pub(super) changed: Arc<Notify>,

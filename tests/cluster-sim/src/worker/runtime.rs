@@ -110,6 +110,7 @@ impl Cri for Runtime {
             labels: config.labels,
             ..Default::default()
         };
+        state.sandbox_history.push(pod_uid.clone());
         state.sandboxes.insert(id.clone(), Sandbox { pod_uid, listed, ip });
         Ok(id)
     }

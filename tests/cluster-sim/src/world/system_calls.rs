@@ -9,7 +9,7 @@
 use std::ffi::{CStr, CString, c_char, c_int, c_long, c_uint, c_void};
 use std::os::fd::BorrowedFd;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -24,6 +24,7 @@ const SLEEP_MAX: Duration = Duration::from_hours(1);
 const BLOCK_BYTES: u64 = 4096;
 
 static ORIGINALS: OnceLock<Originals> = OnceLock::new();
+static IS_REAL_DISK_FULL: AtomicBool = AtomicBool::new(false);
 
 /// Defines [`Originals`] and [`redirect`] for the functions of this module that have the given names and signatures.
 macro_rules! redirected {
@@ -77,6 +78,18 @@ fn original() -> &'static Originals {
 fn fail<T: From<i8>>(error: Errno) -> T {
     error.set();
     T::from(-1)
+}
+
+/// Returns whether a write has failed for a real lack of space. The run has then had a fault that its seed did not choose.
+pub(super) fn is_real_disk_full() -> bool {
+    IS_REAL_DISK_FULL.load(Ordering::Relaxed)
+}
+
+fn note_real_write(result: isize) -> isize {
+    if result < 0 && matches!(Errno::last(), Errno::ENOSPC | Errno::EDQUOT) {
+        IS_REAL_DISK_FULL.store(true, Ordering::Relaxed);
+    }
+    result
 }
 
 // SAFETY, for all functions below: the caller upholds the contract of the original function, so the arguments can be
@@ -196,7 +209,7 @@ unsafe extern "C" fn write(fd: c_int, data: *const c_void, length: usize) -> isi
             return fail(error);
         }
     }
-    unsafe { (original().write)(fd, data, length) }
+    note_real_write(unsafe { (original().write)(fd, data, length) })
 }
 
 unsafe extern "C" fn pwrite64(fd: c_int, data: *const c_void, length: usize, offset: i64) -> isize {
@@ -206,7 +219,7 @@ unsafe extern "C" fn pwrite64(fd: c_int, data: *const c_void, length: usize, off
             return fail(error);
         }
     }
-    unsafe { (original().pwrite64)(fd, data, length, offset) }
+    note_real_write(unsafe { (original().pwrite64)(fd, data, length, offset) })
 }
 
 unsafe extern "C" fn fsync(fd: c_int) -> c_int {
