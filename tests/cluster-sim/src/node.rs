@@ -87,6 +87,11 @@ impl Node {
         }
     }
 
+    /// Returns whether the node is stopped or paused, as opposed to running or about to restart.
+    pub(crate) fn is_held_down(&self) -> bool {
+        !*self.is_enabled.borrow() || self.process().is_some_and(|process| process.is_paused())
+    }
+
     /// Describes how the main process last ended, including its error.
     pub(crate) fn last_exit(&self) -> Option<String> {
         self.last_exit.lock().clone()

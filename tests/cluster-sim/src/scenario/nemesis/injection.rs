@@ -111,7 +111,7 @@ impl<'a> Injection<'a> {
                 Some(_) => fault.workers.push(node.name.clone()),
                 None => fault.members.push(node.host.index() as u64 + 1),
             }
-            if node.process().is_none_or(|process| process.is_paused()) {
+            if node.is_held_down() {
                 fault.down.push(node.name.clone());
             }
         }
