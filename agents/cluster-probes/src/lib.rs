@@ -42,6 +42,8 @@ pub enum Mutant {
     StatusIgnoresFence,
     /// `xebec status` does not compare the masters' cluster IDs, leaders and progress.
     StatusMissesSecondCluster,
+    /// The API server starts every request at once, however many are unfinished.
+    NothingIsShed,
     /// The API server does not pass the fencing token of the scheduler and the controllers to the store.
     FencingTokenIgnored,
     /// The leader fences a silent node after the margin alone, while its permits still last.
@@ -60,7 +62,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants, with the blind ones last.
-    pub const ALL: [Mutant; 21] = [
+    pub const ALL: [Mutant; 22] = [
         Mutant::CloneRenewsLease,
         Mutant::CloneSpeaksForNode,
         Mutant::RestoreMakesTwoClusters,
@@ -75,6 +77,7 @@ impl Mutant {
         Mutant::StatusIgnoresTasks,
         Mutant::StatusIgnoresFence,
         Mutant::StatusMissesSecondCluster,
+        Mutant::NothingIsShed,
         Mutant::FencingTokenIgnored,
         Mutant::FenceMonitorDoesNotWait,
         Mutant::VirtualIpOutlivesLease,
@@ -99,7 +102,9 @@ impl Mutant {
             Mutant::SurplusJobPodsFail => "854e3dfd",
             Mutant::DeletedPodNeverEnds => "3ffaedee",
             Mutant::StatusIgnoresFence => "ac195dbc",
-            Mutant::FencingTokenIgnored | Mutant::FenceMonitorDoesNotWait => "invented",
+            Mutant::NothingIsShed | Mutant::FencingTokenIgnored | Mutant::FenceMonitorDoesNotWait => {
+                "invented"
+            }
             Mutant::VirtualIpOutlivesLease
             | Mutant::StandbyLosesDeletions
             | Mutant::SchedulerSkipsBacklog

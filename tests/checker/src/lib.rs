@@ -33,6 +33,7 @@ pub mod import;
 pub mod key_history;
 mod matching;
 pub mod members;
+pub mod overload;
 pub mod pods;
 pub mod probes;
 pub mod registers;

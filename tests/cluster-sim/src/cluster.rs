@@ -44,6 +44,9 @@ pub(crate) struct Config {
     pub(crate) master_flags: Vec<String>,
     /// Each host's boot clock is exact, or this many parts per million fast or slow.
     pub(crate) drift_ppm: i32,
+    /// Whether each store has a runtime of its own, as in production. That takes longer to simulate, and matters only if
+    /// API requests take CPU time.
+    pub(crate) has_store_threads: bool,
 }
 
 /// A running cluster. Only the operator's process may use it.
@@ -96,8 +99,11 @@ impl Cluster {
 
     /// Adds an empty host, which can then [`Cluster::join`] as a master.
     pub(crate) fn add_master(&self, name: &str) -> Result<Arc<Node>> {
-        let role =
-            Role::Master { flags: self.config.master_flags.clone(), audit_log: self.audit_log.clone() };
+        let role = Role::Master {
+            flags: self.config.master_flags.clone(),
+            has_store_thread: self.config.has_store_threads,
+            audit_log: self.audit_log.clone(),
+        };
         Ok(self.add(name, self.new_host(name, None)?, role))
     }
 

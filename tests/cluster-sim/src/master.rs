@@ -43,19 +43,29 @@ struct CommandLine {
 }
 
 /// The body of one `xebec master` process with `flags`, without the preflight checks of a real host.
-pub(crate) async fn run(name: String, flags: Vec<String>, audit_log: AuditLog) -> Result<()> {
+pub(crate) async fn run(
+    name: String,
+    flags: Vec<String>,
+    has_store_thread: bool,
+    audit_log: AuditLog,
+) -> Result<()> {
     let host = Process::current().host();
     let args = CommandLine::try_parse_from(flags)?.args;
     let setup =
         SetupOptions { name, dir: host.dir().to_owned(), address: Some(host.ip()), new_cluster: None };
     let (config, _) = multi_host::prepare(&setup, cluster::pki::now())?;
+    let store_runtime =
+        if has_store_thread { Process::current().start_thread().await? } else { Handle::current() };
     // The supervisor starts a new process, whatever the ending.
-    master::serve(Arc::new(SimulatedHost { host, audit_log }), &config, &args, false).await.map(drop)
+    master::serve(Arc::new(SimulatedHost { host, store_runtime, audit_log }), &config, &args, false)
+        .await
+        .map(drop)
 }
 
 #[derive(Clone)]
 struct SimulatedHost {
     host: &'static Host,
+    store_runtime: Handle,
     audit_log: AuditLog,
 }
 
@@ -71,7 +81,7 @@ impl MasterHost for SimulatedHost {
     }
 
     fn store_runtime(&self) -> Handle {
-        Handle::current()
+        self.store_runtime.clone()
     }
 
     fn agents_runtime(&self) -> Handle {

@@ -22,7 +22,7 @@ const MAIN: &str = "xebec";
 /// What a node runs.
 #[derive(Clone)]
 pub(crate) enum Role {
-    Master { flags: Vec<String>, audit_log: AuditLog },
+    Master { flags: Vec<String>, has_store_thread: bool, audit_log: AuditLog },
     Worker { machine: Machine, servers: Vec<String>, token: String },
 }
 
@@ -60,8 +60,8 @@ impl Node {
 
     fn spawn(&self) -> Process {
         match self.role.clone() {
-            Role::Master { flags, audit_log } => {
-                self.host.spawn(MAIN, master::run(self.name.clone(), flags, audit_log))
+            Role::Master { flags, has_store_thread, audit_log } => {
+                self.host.spawn(MAIN, master::run(self.name.clone(), flags, has_store_thread, audit_log))
             }
             Role::Worker { machine, servers, token } => {
                 self.host.spawn(MAIN, machine.run(&self.name, servers, token))

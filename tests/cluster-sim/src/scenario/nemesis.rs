@@ -4,6 +4,7 @@ mod hosts;
 mod injection;
 mod members;
 mod network;
+mod overload;
 
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
@@ -67,6 +68,7 @@ async fn apply(kind: Kind, fault: &mut Injection<'_>) -> Result<()> {
         Kind::ExtraMaster => members::extra_master(fault).await?,
         Kind::CloneWorker => members::clone_worker(fault).await?,
         Kind::CloneMaster => members::clone_master(fault).await?,
+        Kind::Overload => Box::pin(overload::flood(fault)).await?,
     }
     Ok(())
 }

@@ -13,6 +13,12 @@ use crate::cluster::Config;
 
 /// The largest error of a clock's rate. CONSISTENCY.md assumes that two clocks differ by less than 4 %.
 const DRIFT_PPM_MAX: i32 = 19_000;
+/// One seed in this many has an overload, which takes as long to simulate as all the rest of a run.
+const SEEDS_PER_OVERLOAD: u8 = 8;
+/// An overload outlasts a fence's deadline and the patience of the holder's watchdog.
+const OVERLOAD_DURATION: Duration = Duration::from_secs(25);
+/// The time for an overload and the recovery from it.
+const OVERLOAD_SLOT: Duration = Duration::from_secs(50);
 
 /// The options of `xebec sim cluster`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -71,10 +77,11 @@ pub(crate) enum Kind {
     ExtraMaster,
     CloneWorker,
     CloneMaster,
+    Overload,
 }
 
 impl Kind {
-    /// Every kind, with the weight of its choice.
+    /// Every kind but [`Kind::Overload`], with the weight of its choice.
     const WEIGHTS: [(Kind, usize); 29] = [
         (Kind::IsolateMaster, 3),
         (Kind::IsolateWorker, 6),
@@ -166,17 +173,22 @@ impl Plan {
     pub(crate) fn draw(seed: u64, options: &RandomFaults) -> Plan {
         let mut random = Rng::with_seed(seed).fork();
         let masters = pick(&mut random, &[3, 3, 3, 3, 5]);
-        let cluster = Config {
+        let mut cluster = Config {
             masters: options.masters.unwrap_or(masters).into(),
             workers: 3,
             master_flags: Vec::new(),
             drift_ppm: pick(&mut random, &[0, 100, DRIFT_PPM_MAX]),
+            has_store_threads: false,
         };
         let disasters =
             [Disaster::Restore, Disaster::CarelessRestore, Disaster::FalselyLost, Disaster::Rollback];
         let mut disaster = disasters.get(random.usize(..3 * disasters.len())).copied();
         let duration = Duration::from_secs(options.seconds);
         let mut faults = draw_faults(&mut random, duration);
+        if duration >= OVERLOAD_SLOT && random.u8(..SEEDS_PER_OVERLOAD) == 0 {
+            cluster.has_store_threads = true;
+            add_overload(&mut faults, &mut random, duration);
+        }
         if let Some(kept) = &options.faults {
             faults.retain(|fault| kept.contains(&fault.number));
             if !kept.contains(&0) {
@@ -212,6 +224,24 @@ fn draw_faults(random: &mut Rng, end: Duration) -> Vec<PlannedFault> {
         }
     }
     faults
+}
+
+/// Adds an overload, either before all other faults, where stricter rules apply, or among them.
+fn add_overload(faults: &mut Vec<PlannedFault>, random: &mut Rng, end: Duration) {
+    let number = faults.len() + 1;
+    let at = if random.bool() {
+        faults.retain(|fault| fault.at > OVERLOAD_SLOT);
+        Duration::ZERO
+    } else {
+        (end - OVERLOAD_SLOT).mul_f64(random.f64())
+    };
+    faults.push(PlannedFault {
+        number,
+        kind: Kind::Overload,
+        at,
+        duration: OVERLOAD_DURATION,
+        seed: random.u64(..),
+    });
 }
 
 /// Returns one of `choices`, which must not be empty.

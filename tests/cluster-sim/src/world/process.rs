@@ -20,8 +20,8 @@ use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::events::{self, EventId, now};
@@ -36,6 +36,8 @@ const TURNS_PER_STEP_MAX: u32 = 1000;
 const TIME_SLICE: Duration = Duration::from_millis(10);
 const BLOCKING_THREADS_MAX: usize = 4;
 const FIRST_PID: i32 = 1000;
+/// The name of what [`Process::start_thread`] starts.
+const THREAD: &str = "thread";
 
 static PROCESSES: Mutex<Vec<Process>> = Mutex::new(Vec::new());
 /// The process that each `eventfd` wakes.
@@ -57,6 +59,8 @@ struct State {
     host: Host,
     span: tracing::Span,
     pool: Pool,
+    /// The further runtimes of this process, each of which is scheduled like a process.
+    threads: Mutex<Vec<Process>>,
     schedule: Mutex<Schedule>,
     terminated: CancellationToken,
     exit: watch::Sender<Option<String>>,
@@ -67,6 +71,9 @@ struct Schedule {
     is_paused: bool,
     has_ended: bool,
     next_step: Option<EventId>,
+    /// The CPU time that sending a byte takes, and the time at which the bytes so far will have been paid for.
+    byte_time: Duration,
+    busy_until: Duration,
     /// Set while the process runs.
     step: Option<Step>,
 }
@@ -97,7 +104,7 @@ impl Host {
     /// Returns the running processes, oldest first.
     pub fn processes(&self) -> Vec<Process> {
         let is_here = |process: &&Process| process.0.host.index() == self.index() && process.is_running();
-        PROCESSES.lock().iter().filter(is_here).cloned().collect()
+        PROCESSES.lock().iter().filter(is_here).filter(|process| process.name() != THREAD).cloned().collect()
     }
 
     /// Ends all processes without closing their connections, and loses part of their unsynced writes.
@@ -116,6 +123,7 @@ impl Process {
             host: host.clone(),
             span: tracing::error_span!(parent: None, "on", host = %host.name(), process = %name),
             pool: Pool::default(),
+            threads: Mutex::default(),
             schedule: Mutex::default(),
             terminated: CancellationToken::new(),
             exit: watch::Sender::new(None),
@@ -130,6 +138,32 @@ impl Process {
         PROCESSES.lock().push(process.clone());
         process.wake();
         process
+    }
+
+    /// Starts a second runtime that keeps running while this one is busy. It is paused and ended with the process.
+    pub(crate) async fn start_thread(&self) -> Result<Handle> {
+        let (sender, handle) = oneshot::channel();
+        let thread = self.host().spawn(THREAD, async move {
+            let _ = sender.send(Handle::current());
+            std::future::pending().await
+        });
+        self.0.threads.lock().push(thread);
+        Ok(handle.await?)
+    }
+
+    fn threads(&self) -> Vec<Process> {
+        self.0.threads.lock().clone()
+    }
+
+    /// Makes each byte that the main runtime sends occupy it for `byte_time`. The size of a response stands in for the
+    /// work behind it, because real CPU time would differ between two runs of a seed.
+    pub(crate) fn set_byte_time(&self, byte_time: Duration) {
+        self.0.schedule.lock().byte_time = byte_time;
+    }
+
+    pub(super) fn charge_for_sending(&self, bytes: usize) {
+        let mut schedule = self.0.schedule.lock();
+        schedule.busy_until = schedule.busy_until.max(now()) + schedule.byte_time * bytes as u32;
     }
 
     /// Returns the calling process.
@@ -168,11 +202,13 @@ impl Process {
     /// Acts like SIGSTOP. The host's clocks keep running, and its kernel keeps accepting data.
     pub fn pause(&self) {
         self.0.schedule.lock().is_paused = true;
+        self.threads().iter().for_each(Process::pause);
     }
 
     /// Acts like SIGCONT.
     pub fn resume(&self) {
         self.0.schedule.lock().is_paused = false;
+        self.threads().iter().for_each(Process::resume);
         self.wake();
     }
 
@@ -229,15 +265,20 @@ impl Process {
     /// Handles the runtime's wait for I/O. `timeout` is the time until its next timer, or zero if it has tasks to run.
     pub(super) fn wait_for_io(&self, timeout: Duration) {
         self.0.pool.run_ready_threads();
+        // This runtime may have handed blocking work to the pool of another.
+        self.threads().iter().for_each(|thread| thread.0.pool.run_ready_threads());
         let waker = {
             let mut schedule = self.0.schedule.lock();
+            let debt = schedule.busy_until.saturating_sub(now());
             let Some(step) = &mut schedule.step else { return };
             step.turns += 1;
             let is_busy = std::mem::take(&mut step.is_woken) || timeout.is_zero();
-            if is_busy && step.turns < TURNS_PER_STEP_MAX {
-                return;
-            }
-            step.sleep = Some(if is_busy { TIME_SLICE } else { timeout });
+            step.sleep = Some(match is_busy {
+                false => timeout,
+                true if !debt.is_zero() => debt,
+                true if step.turns < TURNS_PER_STEP_MAX => return,
+                true => TIME_SLICE,
+            });
             step.waker.take()
         };
         if let Some(waker) = waker {
@@ -262,6 +303,10 @@ impl Process {
         self.0.schedule.lock().next_step = None;
         if self.is_paused() || !self.is_running() {
             return;
+        }
+        let busy_until = self.0.schedule.lock().busy_until;
+        if busy_until > now() {
+            return self.step_after(busy_until);
         }
         if let Err(busy_until) = self.host().take_cpu() {
             return self.step_after(busy_until);
@@ -316,6 +361,7 @@ impl Process {
         if std::mem::replace(&mut self.0.schedule.lock().has_ended, true) {
             return;
         }
+        self.threads().iter().for_each(Process::kill);
         // The caller may be a task, and tokio does not allow a task to drop a runtime.
         let process = self.clone();
         events::schedule(now(), move || {

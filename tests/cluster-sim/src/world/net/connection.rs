@@ -17,6 +17,7 @@ use transport::Stream;
 use super::links::{self, instant, is_reachable, links};
 use crate::world::events::{self, now};
 use crate::world::host::Host;
+use crate::world::process::Process;
 
 /// The bytes that can be written before the other end reads.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -286,7 +287,13 @@ impl AsyncWrite for Socket {
             for slice in slices {
                 data.extend_from_slice(slice);
             }
-            Poll::Ready(Ok(if data.is_empty() { 0 } else { self.send(own, peer, data) }))
+            let sent = if data.is_empty() { 0 } else { self.send(own, peer, data) };
+            Process::current().charge_for_sending(if own.writes <= HANDSHAKE_WRITES {
+                HANDSHAKE_WRITE_BYTES
+            } else {
+                sent
+            });
+            Poll::Ready(Ok(sent))
         })
     }
 
