@@ -9,6 +9,7 @@
 pub mod drill;
 pub mod leader;
 pub mod members;
+pub mod pressure;
 pub mod status;
 
 /// The request header with which a list or watch asks for only a part of each object. A master that does not know the

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use component_base::health;
 use serde::{Deserialize, Serialize};
 
+use crate::pressure::Pressure;
+
 /// The path at which a master responds with its [`Status`].
 pub const STATUS_PATH: &str = "/xebec/v1/status";
 
@@ -34,6 +36,9 @@ pub struct Status {
     /// The health of its background jobs.
     #[serde(default)]
     pub tasks: Vec<health::Report>,
+    /// What it is short of.
+    #[serde(default)]
+    pub pressure: Pressure,
 }
 
 /// The progress of a replica of the store. Counters start with the process.

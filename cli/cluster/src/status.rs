@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use component_base::env;
 use component_base::health;
 use endpoints::leader::Leader;
+use endpoints::pressure::Pressure;
 use endpoints::status::Replica;
 use futures::StreamExt;
 use futures::future::{LocalBoxFuture, join_all};
@@ -34,10 +35,14 @@ pub use self::verdict::Verdict;
 
 /// The time allowed for all queries together. A host that is powered off never responds.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
-/// The part of that time which a master gets to check its certificates.
+/// The time allowed for a second round of queries, if the first has shown that masters are slow.
+const SLOW_QUERY_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time which a master gets to check its certificates.
 const CERTIFICATES_TIMEOUT: Duration = Duration::from_secs(1);
 /// The role of a master that did not respond.
 pub const UNREACHABLE: &str = "Unreachable";
+/// The role of a master that has answered some queries, but not all of them in time.
+pub const SLOW: &str = "Slow";
 /// The role of a master that responds, but whose cluster has a successor or waits for its predecessor to stop.
 pub const STANDBY: &str = "Standby";
 /// The pause before the masters are asked again, if they seem to disagree.
@@ -49,7 +54,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Report {
     /// The cluster ID, or the server of the kubeconfig.
     pub cluster: String,
-    /// Whether a linearizable read succeeded.
+    /// Whether a linearizable read succeeded, or a slow master holds the leader lease.
     pub quorum: bool,
     /// The masters.
     pub members: Vec<MasterReport>,
@@ -62,6 +67,23 @@ pub struct Report {
     /// Why the masters are not one cluster that follows one leader. The verdict's reasons include these.
     #[serde(skip)]
     pub disagreements: Vec<String>,
+}
+
+impl Report {
+    /// Returns the name of each master that responded, and what it is short of.
+    pub fn pressures(&self) -> Vec<(&str, &Pressure)> {
+        self.members
+            .iter()
+            .filter_map(|member| Some((member.name.as_str(), member.pressure.as_ref()?)))
+            .collect()
+    }
+
+    /// Returns whether answers are missing that more time would probably bring.
+    fn needs_more_time(&self) -> bool {
+        let has_role = |role| self.members.iter().any(|member| member.role == role);
+        let is_overloaded = self.pressures().iter().any(|(_, pressure)| pressure.overload.is_some());
+        has_role(SLOW) || (is_overloaded && (self.nodes.is_none() || has_role(UNREACHABLE)))
+    }
 }
 
 /// The state of one master. What it did not report is left out.
@@ -81,7 +103,7 @@ pub struct MasterReport {
     pub pid: Option<u32>,
     /// Whether `/readyz` succeeded.
     pub ready: bool,
-    /// Its Raft role, [`STANDBY`] or [`UNREACHABLE`].
+    /// Its Raft role, [`STANDBY`], [`SLOW`] or [`UNREACHABLE`].
     pub role: String,
     /// Why it is unreachable or not ready.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -107,6 +129,9 @@ pub struct MasterReport {
     /// The health of its background jobs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tasks: Vec<health::Report>,
+    /// What it is short of.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pressure: Option<Pressure>,
 }
 
 /// The leader lease, as its holder reports it.
@@ -154,65 +179,76 @@ pub fn assess_dir(dir: &Path) -> LocalBoxFuture<'_, Result<Assessment>> {
 }
 
 /// Queries the masters, and returns within three seconds whether or not they respond. Confirming that a follower is
-/// stuck takes [`STUCK_AFTER`] more. `cluster_dir` is the directory of the cluster on this host, if it has one.
+/// stuck takes [`STUCK_AFTER`] more, and masters that respond slowly get another eight seconds.
+///
+/// `cluster_dir` is the directory of the cluster on this host, if it has one.
 pub fn collect<'a>(
     cluster_dir: Option<&'a ClusterDir>,
     masters: &'a Masters,
 ) -> LocalBoxFuture<'a, Result<Report>> {
     Box::pin(async move {
-        let admin = masters.admin()?;
-        let queried_at = env::now();
-        let deadline = Instant::now() + QUERY_TIMEOUT;
-        let nodes = OnceCell::new();
-        let history = OnceCell::new();
-        let queries = masters.urls.iter().map(async |(name, url)| {
-            let (certificates, (mut member, lease)) = tokio::join!(
-                certificate_problems(&admin, url),
-                Box::pin(query_master(cluster_dir, &admin, name, url, deadline))
-            );
-            member.certificates = certificates;
-            if member.ready {
-                // The verdict reports it if no master lists the nodes.
-                let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
-                let _ = timeout_at(deadline, history.get_or_try_init(|| Box::pin(admin.history_start(url))))
-                    .await;
-            }
-            (member, lease)
-        });
-        // Readiness is cached and a lease outlasts its quorum, so only a read that starts now proves a quorum.
-        let reads: FuturesUnordered<_> =
-            masters.urls.iter().map(|(_, url)| admin.confirm_quorum(url)).collect();
-        let confirmed = timeout_at(deadline, reads.any(|read| std::future::ready(read.is_ok())));
-        let (responses, confirmed) = tokio::join!(join_all(queries), confirmed);
-        let quorum = confirmed == Ok(true) || nodes.initialized();
-
-        let (mut members, leases): (Vec<MasterReport>, Vec<Option<Leader>>) = responses.into_iter().unzip();
-        let newest =
-            members.iter().filter_map(|member| Some(member.replica.as_ref()?.revision)).max().unwrap_or(0);
-        for member in &mut members {
-            member.lag = member.replica.as_ref().map(|replica| newest - replica.revision);
+        let admin = masters.admin()?.keep_connections()?;
+        let mut report = survey(cluster_dir, masters, &admin, Round::First).await;
+        if report.needs_more_time() {
+            report = survey(cluster_dir, masters, &admin, Round::Slow).await;
         }
-        // Only the holder's own word counts: other masters keep naming a leader after it has died.
-        let held = leases.into_iter().flatten().filter(|lease| quorum && lease.is_self);
-        let leader_lease = held.max_by_key(|lease| lease.term).map(|lease| Lease {
-            expiry: queried_at.checked_add(Duration::from_millis(lease.expires_in_milliseconds)).ok(),
-            holder: lease.holder,
-            term: lease.term,
-            expires_in_milliseconds: lease.expires_in_milliseconds,
-        });
-        let nodes = nodes.get().map(|nodes| nodes.iter().map(Node::of).collect());
-        let disagreements = find_disagreements(&admin, &members).await;
-        let history = history.get().cloned();
-        Ok(Report {
-            cluster: masters.cluster.clone(),
-            quorum,
-            members,
-            leader_lease,
-            nodes,
-            history,
-            disagreements,
-        })
+        report.disagreements = find_disagreements(&admin, &report.members).await;
+        Ok(report)
     })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    First,
+    Slow,
+}
+
+/// Sends all queries once.
+async fn survey(cluster_dir: Option<&ClusterDir>, masters: &Masters, admin: &Admin, round: Round) -> Report {
+    let queried_at = env::now();
+    let deadline = Instant::now() + if round == Round::First { QUERY_TIMEOUT } else { SLOW_QUERY_TIMEOUT };
+    let nodes = OnceCell::new();
+    let history = OnceCell::new();
+    let queries = masters.urls.iter().map(async |(name, url)| {
+        let (certificates, (mut member, lease)) = tokio::join!(
+            certificate_problems(admin, url),
+            Box::pin(query_master(cluster_dir, admin, name, url, deadline))
+        );
+        member.certificates = certificates;
+        if member.ready {
+            // The verdict reports it if no master lists the nodes.
+            let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
+            let _ =
+                timeout_at(deadline, history.get_or_try_init(|| Box::pin(admin.history_start(url)))).await;
+        }
+        (member, lease)
+    });
+    // Readiness is cached and a lease outlasts its quorum, so only a read that starts now proves a quorum.
+    let reads: FuturesUnordered<_> = masters.urls.iter().map(|(_, url)| admin.confirm_quorum(url)).collect();
+    let confirmed = timeout_at(deadline, reads.any(|read| std::future::ready(read.is_ok())));
+    let (responses, confirmed) = tokio::join!(join_all(queries), confirmed);
+    // A lease that is still held after the first round has been renewed by a quorum, even if reads are too slow.
+    let is_held = responses.iter().filter_map(|(_, lease)| lease.as_ref()).any(|lease| lease.is_self);
+    let quorum = confirmed == Ok(true) || nodes.initialized() || (round == Round::Slow && is_held);
+
+    let (mut members, leases): (Vec<MasterReport>, Vec<Option<Leader>>) = responses.into_iter().unzip();
+    let newest =
+        members.iter().filter_map(|member| Some(member.replica.as_ref()?.revision)).max().unwrap_or(0);
+    for member in &mut members {
+        member.lag = member.replica.as_ref().map(|replica| newest - replica.revision);
+    }
+    // Only the holder's own word counts: other masters keep naming a leader after it has died.
+    let held = leases.into_iter().flatten().filter(|lease| quorum && lease.is_self);
+    let leader_lease = held.max_by_key(|lease| lease.term).map(|lease| Lease {
+        expiry: queried_at.checked_add(Duration::from_millis(lease.expires_in_milliseconds)).ok(),
+        holder: lease.holder,
+        term: lease.term,
+        expires_in_milliseconds: lease.expires_in_milliseconds,
+    });
+    let nodes = nodes.get().map(|nodes| nodes.iter().map(Node::of).collect());
+    let history = history.get().cloned();
+    let cluster = masters.cluster.clone();
+    Report { cluster, quorum, members, leader_lease, nodes, history, disagreements: Vec::new() }
 }
 
 /// The masters respond at different instants, so a change of leader or a write can look like a disagreement. They are
@@ -265,9 +301,11 @@ async fn query_master(
     let pid = pid.and_then(|pid| pid.trim().parse().ok());
     let mut member =
         MasterReport { name: name.to_owned(), address: url.to_owned(), pid, ..MasterReport::default() };
+    let mut has_responded = false;
     let query = async {
         // Readiness comes first because it waits for an election in progress.
         let failed_checks = admin.failed_checks(url).await?;
+        has_responded = true;
         let backups = admin.post_json(url, BACKUP_STATUS_PATH, &());
         let (status, leader, version, backups, announcement) = tokio::join!(
             admin.status(url),
@@ -286,7 +324,12 @@ async fn query_master(
         let status = if is_standby { None } else { Some(status?) };
         anyhow::Ok((failed_checks, status, leader.ok()))
     };
-    match timeout_at(deadline, query).await.context("no response in time").flatten() {
+    let outcome = timeout_at(deadline, query).await;
+    if outcome.is_err() && has_responded {
+        member.role = SLOW.to_owned();
+        return (member, None);
+    }
+    match outcome.context("no response in time").flatten() {
         Ok((failed_checks, None, _)) => {
             member.role = STANDBY.to_owned();
             member.error = failed_checks;
@@ -300,6 +343,7 @@ async fn query_master(
             member.replica = Some(status.replica);
             member.disk = Some(status.disk_bytes);
             member.tasks = status.tasks;
+            member.pressure = Some(status.pressure);
             (member, leader)
         }
         Err(error) => {

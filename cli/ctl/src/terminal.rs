@@ -103,6 +103,7 @@ pub(crate) fn state_color(word: &str) -> Option<Color> {
         "MODIFIED",
         "configured",
         "degraded",
+        "overloaded",
     ];
     const BAD: &[&str] = &[
         "Failed",

@@ -70,7 +70,7 @@ impl Masters {
         // The kubeconfig's server comes first, because a load balancer may be the only way in.
         let servers: Vec<String> = std::iter::once(api.server()).chain(urls).collect();
         let clients = servers.iter().map(|url| api.at(url)).collect::<Result<_>>()?;
-        Ok(Admin { credentials: Credentials::Kubeconfig(clients), servers })
+        Ok(Admin { credentials: Credentials::Clients(clients), servers })
     }
 }
 
@@ -86,7 +86,7 @@ pub struct HistoryStart {
 enum Credentials {
     AdminCertificate(ClientTls),
     /// A client for each master.
-    Kubeconfig(Vec<Api>),
+    Clients(Vec<Api>),
 }
 
 /// A client that authenticates with the cluster's admin certificate or with a kubeconfig.
@@ -109,6 +109,13 @@ impl Admin {
         Ok(Admin { credentials: Credentials::AdminCertificate(tls), servers: urls.collect() })
     }
 
+    /// Sends all further requests to a master over one connection. Handshakes are the first thing that an overloaded
+    /// master delays.
+    pub(crate) fn keep_connections(self) -> Result<Admin> {
+        let clients = self.servers.iter().map(|url| self.client(url)).collect::<Result<_>>()?;
+        Ok(Admin { credentials: Credentials::Clients(clients), ..self })
+    }
+
     /// Returns a client for the master at `url`. With the admin certificate, each request has its own connection.
     fn client(&self, url: &str) -> Result<Api> {
         match &self.credentials {
@@ -117,7 +124,7 @@ impl Admin {
                 api.response_bytes_max = RESPONSE_BYTES_MAX;
                 Ok(api)
             }
-            Credentials::Kubeconfig(clients) => {
+            Credentials::Clients(clients) => {
                 let client = clients.iter().find(|api| api.server() == url.trim_end_matches('/'));
                 client.cloned().context("the master has no known address")
             }
@@ -191,8 +198,8 @@ impl Admin {
     /// Succeeds if the master at `url` completes a linearizable read, which takes a quorum.
     pub async fn confirm_quorum(&self, url: &str) -> Result<()> {
         let mut reply = self.get(url, "/api/v1/namespaces/default").await?;
-        if reply.status == StatusCode::FORBIDDEN {
-            // The user may see the status but no object. The master's own latest read is then the best evidence.
+        if matches!(reply.status, StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS) {
+            // The user gets the status but no object. The master's own latest read is then the best evidence.
             reply = self.get(url, "/readyz/store").await?;
         }
         ensure!(reply.status.is_success() || reply.status == StatusCode::NOT_FOUND, "{}", reply.text());

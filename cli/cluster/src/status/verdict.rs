@@ -2,23 +2,28 @@
 
 use cluster_probes::Mutant;
 use component_base::Impact;
+use endpoints::pressure::{self, Shortage};
 use serde::{Serialize, Serializer};
 
 use crate::backup::recovery_key::SERVICE_FILE;
-use crate::status::{MasterReport, Node, Report, STANDBY, UNREACHABLE};
+use crate::status::{MasterReport, Node, Report, SLOW, STANDBY, UNREACHABLE};
 
 /// The lines about nodes that a report spells out. One fault can affect thousands.
 const NODE_LINES_MAX: usize = 20;
 
-/// The health of a cluster. The discriminant is the exit code.
+/// The health of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Nothing needs attention.
-    Healthy = 0,
+    Healthy,
     /// The cluster serves, but something needs attention.
-    Degraded = 1,
+    Degraded,
+    /// A master refuses requests or responds slowly, or the controllers are far behind.
+    Overloaded,
+    /// The store refuses new data.
+    Full,
     /// No master can serve.
-    NoQuorum = 2,
+    NoQuorum,
 }
 
 impl Verdict {
@@ -27,7 +32,18 @@ impl Verdict {
         match self {
             Verdict::Healthy => "healthy",
             Verdict::Degraded => "degraded",
+            Verdict::Overloaded => "overloaded",
+            Verdict::Full => "full",
             Verdict::NoQuorum => "no quorum",
+        }
+    }
+
+    /// Returns the exit code of `xebec status`.
+    pub fn exit_code(self) -> u8 {
+        match self {
+            Verdict::Healthy => 0,
+            Verdict::Degraded | Verdict::Overloaded | Verdict::Full => 1,
+            Verdict::NoQuorum => 2,
         }
     }
 }
@@ -46,6 +62,11 @@ pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
     reasons.extend(report.members.iter().filter_map(leader_problem));
     if !Mutant::StatusIgnoresTasks.is_active() {
         reasons.extend(task_problems(&report.members, &[Impact::Degraded, Impact::Unready]));
+    }
+    let is_slow = report.members.iter().any(|member| member.role == SLOW);
+    if !report.quorum && is_slow && may_have_quorum(&report.members) {
+        reasons.push("the masters respond too slowly to confirm that they have a quorum".to_owned());
+        return (Verdict::Overloaded, reasons);
     }
     if !report.quorum && report.members.iter().any(|member| member.role == STANDBY) {
         // A standby master has already reported what to do. Do not suggest `xebec recover`, because that would
@@ -67,14 +88,33 @@ pub fn judge(report: &Report) -> (Verdict, Vec<String>) {
         reasons.push("the nodes could not be listed".to_owned());
     }
     reasons.extend(abridge(report.nodes.iter().flatten().flat_map(node_problems).collect()));
-    (if reasons.is_empty() { Verdict::Healthy } else { Verdict::Degraded }, reasons)
+    let mut findings = pressure::findings(&report.pressures());
+    findings.retain(|finding| finding.shortage != Shortage::NearlyFull);
+    let verdict = match findings.first().map(|finding| finding.shortage) {
+        Some(Shortage::Full) => Verdict::Full,
+        Some(_) => Verdict::Overloaded,
+        None if is_slow => Verdict::Overloaded,
+        None if reasons.is_empty() => Verdict::Healthy,
+        None => Verdict::Degraded,
+    };
+    // A shortage comes first, because it is the likely cause of the other problems.
+    (verdict, findings.into_iter().map(|finding| finding.message).chain(reasons).collect())
 }
 
-/// Returns advice about timeouts, backups, keys, certificates, settings and versions. None of it affects whether the
+/// Returns whether a majority of the masters runs and has not said that it lacks a leader.
+fn may_have_quorum(members: &[MasterReport]) -> bool {
+    let running = members.iter().filter(|member| member.role != UNREACHABLE && member.role != STANDBY);
+    running.filter(|member| leader_problem(member).is_none()).count() > members.len() / 2
+}
+
+/// Returns advice about space, timeouts, backups, keys, certificates, settings and versions. None of it affects whether the
 /// cluster serves, so it does not change the verdict.
 pub fn warnings(report: &Report) -> Vec<String> {
     let members = &report.members;
-    let mut warnings: Vec<String> = members.iter().filter_map(timeout_warning).collect();
+    let mut findings = pressure::findings(&report.pressures());
+    findings.retain(|finding| finding.shortage == Shortage::NearlyFull);
+    let mut warnings: Vec<String> = findings.into_iter().map(|finding| finding.message).collect();
+    warnings.extend(members.iter().filter_map(timeout_warning));
     warnings.extend(task_problems(members, &[Impact::Warning]));
     let backups: Vec<_> = members.iter().filter_map(|member| member.backups.as_ref()).collect();
     if !backups.is_empty() && backups.iter().all(|status| status.recovery_key.is_none()) {
@@ -194,6 +234,7 @@ fn master_problem(member: &MasterReport) -> Option<String> {
     let error = member.error.as_deref().unwrap_or_default();
     match member.role.as_str() {
         UNREACHABLE => Some(format!("{name} is unreachable: {error}")),
+        SLOW => Some(format!("{name} responds slowly; check the load of its host and its network")),
         _ if !member.ready => Some(format!("{name} is not ready: {error}")),
         "Learner" => Some(format!("{name} does not vote: it is still joining, or was removed")),
         _ => None,
@@ -203,6 +244,7 @@ fn master_problem(member: &MasterReport) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use component_base::health::{self, Problem, State};
+    use endpoints::pressure::{Backlog, Consumer, Overload, Pressure, Space};
     use endpoints::status::Replica;
 
     use super::*;
@@ -277,6 +319,52 @@ mod tests {
         // Just after the quorum is lost, masters still report readiness and a lease.
         let (verdict, reasons) = judge(&Report { quorum: false, ..healthy });
         assert!(verdict == Verdict::NoQuorum && reasons.concat().contains("xebec recover"), "{reasons:?}");
+    }
+
+    #[test]
+    fn each_shortage_has_its_verdict_and_names_its_cause() {
+        let consumers = || {
+            let consumer = |name: &str, amount| Consumer { name: name.to_owned(), amount };
+            vec![consumer("namespace shop", 1000), consumer("namespace bystander", 1)]
+        };
+        let space = |used_bytes, full| Pressure {
+            space: Space { used_bytes, quota_bytes: 1000, full, largest: consumers() },
+            ..Pressure::default()
+        };
+        let overload = Some(Overload { clients: consumers() });
+        let backlog = Some(Backlog { items: 1001, oldest_seconds: 20, namespaces: consumers() });
+        let cases = [
+            (space(790, false), Verdict::Healthy, ""),
+            (space(800, false), Verdict::Healthy, "the store is nearly full"),
+            (Pressure { overload: overload.clone(), ..space(999, true) }, Verdict::Full, "the store is full"),
+            (Pressure { overload, ..space(0, false) }, Verdict::Overloaded, "a is overloaded"),
+            (Pressure { backlog, ..space(0, false) }, Verdict::Overloaded, "the controllers on a are behind"),
+        ];
+        for (pressure, expected, start) in cases {
+            let report = Report {
+                quorum: true,
+                members: vec![MasterReport { pressure: Some(pressure), ..master("a", "Leader") }],
+                leader_lease: Some(Lease::default()),
+                nodes: node(true),
+                ..Report::default()
+            };
+            let (verdict, reasons) = judge(&report);
+            let text = reasons.concat() + &warnings(&report).concat();
+            assert!(verdict == expected && text.starts_with(start), "{verdict:?}: {text}");
+            assert!(
+                text.contains("namespace shop") != start.is_empty() && !text.contains("bystander"),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn slow_majority_is_not_a_lost_quorum() {
+        let verdict = |roles: [&str; 3]| {
+            judge(&Report { members: roles.map(|role| master("a", role)).into(), ..Report::default() }).0
+        };
+        assert_eq!(verdict([SLOW, "Follower", UNREACHABLE]), Verdict::Overloaded);
+        assert_eq!(verdict([SLOW, UNREACHABLE, UNREACHABLE]), Verdict::NoQuorum);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use cluster::clients::admin::HistoryStart;
 use cluster::process::current_thread_runtime;
 use cluster::status::{self, Assessment, MasterReport, UNREACHABLE};
 use ctl::terminal;
+use endpoints::pressure::{self, mebibytes};
 use endpoints::status::Replica;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
@@ -24,7 +25,7 @@ const UNKNOWN: &str = "-";
 
 /// Show the status of a cluster's masters, leader lease and nodes.
 ///
-/// Exits with 0 if the cluster is healthy, 1 if it is degraded, and 2 if it has no quorum.
+/// Exits with 0 if the cluster is healthy, 1 if it is degraded, overloaded or full, and 2 if it has no quorum.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Status {
     #[command(flatten)]
@@ -63,7 +64,7 @@ pub(crate) fn run(status: &Status) -> Result<ExitCode> {
         Some(Output::Json) => terminal::write(ctl::pretty_json(&json!(judged)))?,
         output => terminal::write(terminal::highlight(&render(&judged, output == Some(Output::Wide))))?,
     }
-    Ok(ExitCode::from(judged.verdict as u8))
+    Ok(ExitCode::from(judged.verdict.exit_code()))
 }
 
 /// Renders the report as text. `wide` adds diagnostic columns.
@@ -88,6 +89,9 @@ fn render(judged: &Assessment, wide: bool) -> String {
         Some(lease) => format!("leader lease: {} in term {}", lease.holder, lease.term),
         None => "leader lease: no known holder".to_owned(),
     });
+    if let Some(space) = pressure::fullest(&report.pressures()) {
+        lines.push(format!("store: {}", space.usage()));
+    }
     if let Some(start) = &report.history {
         lines.push(history_line(start, Timestamp::now()));
     }
@@ -149,10 +153,6 @@ fn wide_cells(replica: &Replica) -> [String; WIDE_COLUMNS.len()] {
 
 fn cell(value: Option<impl ToString>) -> String {
     value.map_or_else(|| UNKNOWN.to_owned(), |value| value.to_string())
-}
-
-fn mebibytes(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / 1_048_576.0)
 }
 
 /// Formats the mean WAL fsync latency since the member started.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use component_base::health::Impact;
 use endpoints::leader::{LEADER_PATH, Leader};
+use endpoints::pressure;
 use endpoints::status::Status;
 use futures::future::join_all;
 use rest::Api;
@@ -66,7 +67,7 @@ impl ControlPlane {
         self.reader.borrow().clone()
     }
 
-    /// Polls the masters, and returns `{members, problems, lease}`. A tenant gets only the lease.
+    /// Polls the masters, and returns `{members, problems, shortages, space, lease}`. A tenant gets only the lease.
     pub(super) async fn overview(&self) -> Value {
         let masters = self.masters.borrow().clone();
         if masters.is_empty() {
@@ -75,6 +76,7 @@ impl ControlPlane {
         let probes = join_all(masters.values().map(|api| probe(api.as_ref()))).await;
         let mut members = Vec::new();
         let mut reachable = Vec::new();
+        let mut pressures = Vec::new();
         let (mut samples, mut problems) = (Vec::new(), Vec::new());
         for ((name, api), outcome) in masters.iter().zip(probes) {
             let mut member = match outcome {
@@ -87,6 +89,7 @@ impl ControlPlane {
                         applied_index: probe.status.replica.applied_index,
                     });
                     problems.extend(task_problems(name, &probe.status));
+                    pressures.push((name.as_str(), probe.status.pressure.clone()));
                     reachable.push((api, probe));
                     member
                 }
@@ -115,7 +118,14 @@ impl ControlPlane {
             self.set_members(masters::members(&probe.status));
         }
         problems.extend(disagreements);
-        json!({"members": members, "problems": problems, "lease": best.and_then(|(_, probe)| probe.own_lease())})
+        let pressures: Vec<_> = pressures.iter().map(|(name, pressure)| (*name, pressure)).collect();
+        json!({
+            "members": members,
+            "problems": problems,
+            "shortages": pressure::findings(&pressures),
+            "space": pressure::fullest(&pressures),
+            "lease": best.and_then(|(_, probe)| probe.own_lease()),
+        })
     }
 }
 

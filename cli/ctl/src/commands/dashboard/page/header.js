@@ -23,7 +23,8 @@ function masterProblems({ members, lease, problems }) {
 }
 
 function hasLostQuorum({ members, lease }) {
-  return !lease && members.length > 0 && 2 * members.filter(member => !member.error).length <= members.length;
+  const led = members.filter(member => !member.error && !member.noLeader);
+  return !lease && members.length > 0 && 2 * led.length <= members.length;
 }
 
 // Returns the color, the verdict and its reasons. The masters have no history, so the past is judged without them.
@@ -34,7 +35,12 @@ function judge() {
   if (!view.past && hasLostQuorum(cluster.data)) return ['bad', 'No quorum', problems];
   const error = objects.error ?? (session.data ? null : session.error);
   if (!objects.isStale && !error) problems.push(...tally('problems in', 'problem'));
-  if (problems.length) return ['bad', 'Degraded', problems];
+  const shortages = view.past ? [] : cluster.data.shortages ?? [];
+  const messages = shortages.map(finding => finding.message);
+  const worst = shortages[0]?.shortage;
+  if (worst === 'Full' || worst === 'Overloaded') return ['bad', worst, [...messages, ...problems]];
+  if (problems.length) return ['bad', 'Degraded', [...problems, ...messages]];
+  if (worst === 'NearlyFull') return ['warn', 'Nearly full', messages];
   if (error) return ['warn', 'Unknown', [error.message]];
   if (objects.isStale) return ['muted', 'Loading', []];
   const scope = view.namespace ? `in the namespace ${view.namespace}` : 'in all namespaces';
@@ -48,6 +54,8 @@ function figures() {
   if (!view.past && cluster.data) {
     shown.push(['Leader lease', cluster.data.lease?.holder ?? 'none']);
     if (cluster.data.members.length) shown.push(['Writes/s', number(throughput.writesPerSecond)]);
+    const { space } = cluster.data;
+    if (space) shown.push(['Store used', `${Math.round((100 * space.usedBytes) / space.quotaBytes)} %`]);
   }
   for (const [group, name] of [['nodes', 'Nodes OK'], ['pods', 'Pods OK']]) {
     const counts = objects.data?.counts[group];
