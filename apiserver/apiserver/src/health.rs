@@ -33,6 +33,8 @@ pub(crate) enum CheckError {
     Store(ReadError),
     #[error("no quorum: linearizable read timed out")]
     NoQuorum,
+    #[error("no quorum: a majority of the masters does not respond")]
+    CutOff,
     #[error("{0}")]
     WriteStall(String),
     #[error("bootstrap objects have not been created yet")]
@@ -64,6 +66,9 @@ impl Readiness {
 
     /// Checks that a linearizable read succeeds. The result is cached for [`QUORUM_MAX_AGE`].
     pub(crate) async fn quorum(&self) -> Result<(), CheckError> {
+        if self.store.has_lost_quorum() {
+            return Err(CheckError::CutOff);
+        }
         let mut cached = self.quorum.lock().await;
         if let Some((at, result)) = cached.as_ref()
             && at.elapsed() < QUORUM_MAX_AGE

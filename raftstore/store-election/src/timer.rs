@@ -230,6 +230,14 @@ impl Timer {
         now.since(self.contact)
     }
 
+    /// Returns whether this member has heard neither from a leader nor from a quorum for `timeouts` election timeouts,
+    /// and takes part in no election. It judges as of the latest tick, so a stall of this process is not silence.
+    pub fn is_cut_off(&self, timeouts: u32) -> bool {
+        let now = self.last_tick;
+        now >= self.busy_until
+            && now.since(self.contact.max(self.answered_round)) > self.timeout(now) * timeouts
+    }
+
     /// Returns whether this member leads, hears from a quorum and is able to replicate.
     pub fn is_working_leader(&self, now: BootInstant) -> bool {
         self.leads.is_some() && !self.is_blocked && self.leaderless_for(now) < self.timeout(now)

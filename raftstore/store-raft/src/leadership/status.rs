@@ -77,6 +77,13 @@ impl<E: Env> Leadership<E> {
         timer.leaderless_for(now) > timer.timeout(now) * LEADERLESS_AFTER
     }
 
+    /// Returns whether this member is leaderless, and too few voters answer it for an election to succeed.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let is_silent = self.state.election.timer.lock().is_cut_off(LEADERLESS_AFTER);
+        // An only voter needs no answers, however long its disk delays its election.
+        is_silent && !self.state.membership().voter_ids().eq([self.state.config.member.id.0])
+    }
+
     /// Returns the leader to report to clients: the one that openraft `named`, unless there has been no
     /// contact for a long time. openraft keeps naming the last leader on both sides of a partition.
     pub(crate) fn reported_leader(&self, named: Option<u64>) -> Option<MemberId> {

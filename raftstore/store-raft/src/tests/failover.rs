@@ -92,6 +92,23 @@ async fn isolated_leader_loses_its_lease_and_fails_linearizable_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_minority_knows_that_it_has_lost_the_quorum() {
+    let cluster = Cluster::start(3).await;
+    let first = cluster.holder().await;
+    cluster.cut(first, true);
+    let has_failed_over = |cluster: &Cluster| {
+        for id in cluster.ids().into_iter().filter(|id| *id != first) {
+            assert!(!cluster.handle(id).has_lost_quorum(), "member {id} must wait for the election");
+        }
+        (cluster.handle(first).has_lost_quorum() && cluster.holder_now().is_some()).then_some(())
+    };
+    cluster.eventually("the former leader knows", has_failed_over).await;
+    cluster.cut(first, false);
+    let has_returned = |cluster: &Cluster| (!cluster.handle(first).has_lost_quorum()).then_some(());
+    cluster.eventually("it has a quorum again", has_returned).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_members_report_no_leader() {
     let cluster = Cluster::start(3).await;
     let led = |cluster: &Cluster, count: usize| {

@@ -271,8 +271,16 @@ fn writes_fail_without_quorum() -> Result<()> {
         ensure!(status == StatusCode::GATEWAY_TIMEOUT, "{status} {response}");
         let message = response["message"].as_str().unwrap_or_default();
         ensure!(response["reason"] == "Timeout" && message.contains("try"), "{response}");
+        for (method, body) in [(Method::GET, None), (Method::POST, Some(&object))] {
+            eventually("requests fail without waiting for the store", WRITE_REFUSED, || {
+                let (_, response) =
+                    runtime.block_on(cluster.request("master-1", method.clone(), path, body))?;
+                ensure!(response.to_string().contains("this master cannot reach a majority"), "{response}");
+                Ok(())
+            })?;
+        }
         if is_acceptance() {
-            // Acceptance runs only, because it takes as long as the request above.
+            // Acceptance runs only, because kubectl retries for ten seconds.
             let text = kubectl.run(&["create", "configmap", "too-alone"])?.rejected()?;
             ensure!(text.contains("Timeout") || text.contains("timeout"), "{text}");
         }
