@@ -210,9 +210,11 @@ async fn survey(cluster_dir: Option<&ClusterDir>, masters: &Masters, admin: &Adm
     let nodes = OnceCell::new();
     let history = OnceCell::new();
     let queries = masters.urls.iter().map(async |(name, url)| {
-        let (certificates, (mut member, lease)) = tokio::join!(
-            certificate_problems(admin, url),
-            Box::pin(query_master(cluster_dir, admin, name, url, deadline))
+        // The first request opens the connection, and takes the others with it if it is dropped meanwhile. It must
+        // therefore be one that waits until the deadline.
+        let ((mut member, lease), certificates) = tokio::join!(
+            Box::pin(query_master(cluster_dir, admin, name, url, deadline)),
+            certificate_problems(admin, url)
         );
         member.certificates = certificates;
         if member.ready {
