@@ -14,6 +14,8 @@ use kube::{Api, Client};
 use parking_lot::Mutex;
 use serde_json::json;
 
+use crate::retry_budget::is_refusal;
+
 /// Number of events that are tracked regardless of age.
 const TRACKED_MIN: usize = 1024;
 /// Beyond that number, an event that has not recurred for this long is evicted and its count restarts.
@@ -58,6 +60,18 @@ struct EventState {
     limited_until: Timestamp,
 }
 
+/// The write for one occurrence of an event. Sending it twice has the same effect as sending it once.
+pub(crate) struct EventWrite {
+    key: EventKey,
+    change: Change,
+    at: Timestamp,
+}
+
+enum Change {
+    Create(Box<Event>),
+    Count { event: String, count: i32 },
+}
+
 impl Recorder {
     /// Creates a recorder for a component such as `kubelet`. `host` is empty if the component is not tied to
     /// a node.
@@ -80,6 +94,20 @@ impl Recorder {
         message: &str,
         now: Timestamp,
     ) {
+        if let Some(write) = self.prepare(involved_object, event_type, reason, message, now) {
+            self.write(&write).await;
+        }
+    }
+
+    /// Counts an event, and returns the write that it needs unless it is rate limited.
+    pub(crate) fn prepare(
+        &self,
+        involved_object: &ObjectReference,
+        event_type: &str,
+        reason: &str,
+        message: &str,
+        now: Timestamp,
+    ) -> Option<EventWrite> {
         let namespace = involved_object
             .namespace
             .clone()
@@ -95,26 +123,49 @@ impl Recorder {
             reason: reason.to_owned(),
             message: message.to_owned(),
         };
-        let api: Api<Event> = Api::namespaced(self.client.clone(), &namespace);
-        let written = match self.count_repeat(&key, now) {
-            Some((_, _, false)) => return,
-            Some((event, count, true)) => {
-                let patch = json!({ "count": count, "lastTimestamp": Time(now) });
-                api.patch(&event, &PatchParams::default(), &Patch::Merge(&patch)).await.map(|_| ())
+        let change = match self.count_repeat(&key, now) {
+            Some((_, _, false)) => return None,
+            Some((event, count, true)) => Change::Count { event, count },
+            None => Change::Create(Box::new(self.new_event(
+                involved_object,
+                &namespace,
+                event_type,
+                reason,
+                message,
+                now,
+            ))),
+        };
+        Some(EventWrite { key, change, at: now })
+    }
+
+    /// Sends a write once. Returns false if no master could decide on it, in which case it may be sent again.
+    pub(crate) async fn write(&self, EventWrite { key, change, at }: &EventWrite) -> bool {
+        let api: Api<Event> = Api::namespaced(self.client.clone(), &key.namespace);
+        let written = match change {
+            Change::Count { event, count } => {
+                let patch = json!({ "count": count, "lastTimestamp": Time(*at) });
+                api.patch(event, &PatchParams::default(), &Patch::Merge(&patch)).await
             }
-            None => {
-                let event = self.new_event(involved_object, &namespace, event_type, reason, message, now);
-                let name = event.metadata.name.clone().unwrap_or_default();
-                let created = api.create(&PostParams::default(), &event).await.map(|_| ());
+            Change::Create(event) => {
+                let created = api.create(&PostParams::default(), event).await;
                 if created.is_ok() {
-                    self.track(key.clone(), name, now);
+                    self.track(key.clone(), event.metadata.name.clone().unwrap_or_default(), *at);
                 }
                 created
             }
         };
-        if let Err(error) = written {
-            self.tracked.lock().remove(&key);
-            tracing::debug!(%error, reason, "failed to record event");
+        let Err(error) = written else { return true };
+        tracing::debug!(%error, reason = key.reason, "failed to record event");
+        match error {
+            kube::Error::Service(_) | kube::Error::HyperError(_) => false,
+            kube::Error::Api(status) if matches!(status.code, 503 | 504) => false,
+            // The Event still exists, and forgetting it would also reset its rate limit.
+            kube::Error::Api(status) if is_refusal(status.code) => true,
+            // Other refusals may concern only this Event or its namespace, which must not hold up the others.
+            _ => {
+                self.tracked.lock().remove(key);
+                true
+            }
         }
     }
 

@@ -12,6 +12,7 @@ use kube::client::Body;
 use tower::{BoxError, Service};
 
 use crate::rest_metrics::RequestTimer;
+use crate::retry_budget::Budgeted;
 
 /// The header that carries the fencing token: the leader lease term in which a write was decided. The store
 /// rejects the write unless it is appended to the log in that term.
@@ -21,7 +22,7 @@ pub const FENCE_HEADER: HeaderName = HeaderName::from_static("xebec-fence");
 /// cache is known to be current.
 const EAGER_BOOKMARKS: HeaderName = HeaderName::from_static("xebec-eager-bookmarks");
 
-/// Creates a client over `service`. If `fence` is set, every request carries that term.
+/// Creates a client over `service`, with its own retry budget. If `fence` is set, every request carries that term.
 pub fn client<S, B>(service: S, fence: Option<u64>) -> kube::Client
 where
     S: Service<Request<Body>, Response = Response<B>> + Send + 'static,
@@ -30,7 +31,7 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    kube::Client::new(Fenced { service, fence: fence.map(HeaderValue::from) }, "default")
+    kube::Client::new(Budgeted::new(Fenced { service, fence: fence.map(HeaderValue::from) }), "default")
 }
 
 struct Fenced<S> {

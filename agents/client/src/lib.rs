@@ -1,7 +1,7 @@
 //! The API client and controller building blocks shared by `agents/` and `cli/`. The upstream counterpart is
 //! `k8s.io/client-go`.
 //!
-//! - Connections: [`tls`], [`transport`], [`in_process`], [`discovery`] and [`leader_election`].
+//! - Connections: [`tls`], [`transport`], [`in_process`], [`retry_budget`], [`discovery`] and [`leader_election`].
 //! - Reconcile loops: [`informer`], [`workqueue`], [`quarantine`], [`event_recorder`], [`event_queue`] and
 //!   [`metrics`].
 //! - Rules on which several agents must agree (`k8s.io/component-helpers`): [`quantity`], [`pod_resources`],
@@ -35,6 +35,7 @@ pub mod quota;
 pub mod resource_claims;
 mod resource_views;
 mod rest_metrics;
+pub mod retry_budget;
 pub mod transport;
 pub mod volume_claims;
 pub mod workqueue;
@@ -51,4 +52,4 @@ pub use path_segment::path_segment;
 pub use resources::{duration, json, methods, service_limits, version, zero_values};
 pub use tls::{ClientTls, Trust};
 pub use transport::{ConnectConfig, ConnectError, Connection};
-pub use workqueue::{WorkItem, Workqueue, catch_panic};
+pub use workqueue::{QueueGroup, WorkItem, Workqueue, catch_panic};

@@ -31,9 +31,10 @@ use transport::client::Incoming;
 use transport::tls::{ClientTls, TlsError};
 use transport::{Client as Http, Connector, Route};
 
-use self::subscriptions::{Coverage, Subscriptions};
+use self::subscriptions::{Coverage, Spread, Subscriptions};
 use crate::leader_election::{LEADER_PATH, Leader, choose};
 use crate::rest_metrics::RequestTimer;
+use crate::retry_budget::{Budgeted, retry_after};
 
 /// Interval and timeout of the HTTP/2 pings of a client that does not follow the leader.
 const PATH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,6 +52,8 @@ const SUCCESSOR_WAIT: Duration = Duration::from_secs(2);
 const LEADER_POLL: Duration = Duration::from_millis(200);
 /// Extra delay between polls while a master can still announce the new leader. It is longer than a normal election.
 const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(1);
+/// The requests in a round of polls with three masters. Rounds are spread over that much more time than watches.
+const REQUESTS_PER_ROUND: u32 = 4;
 /// The shortest timeout of a poll. A master that exceeds the timeout is considered unreachable for that round.
 const LEADER_POLL_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// Timeout for connecting, and the longest one of a poll. With TCP and TLS, a first poll takes three round trips.
@@ -61,6 +64,11 @@ const SWITCHED: &str = "request canceled: switched to another master";
 const NO_LEADER_YET: &str = "no master is known to hold the leader lease";
 const SUPERSEDED: &str = "the reachable masters are behind a leader that this node has followed; if their cluster was \
                           superseded by a restore, start its successor, or go back with `xebec recover`";
+
+/// A request extension that marks the start of a repeated list. All nodes tend to lose their history at the same time, so
+/// the transport delays such a request at random.
+#[derive(Clone, Copy)]
+pub(crate) struct Relist;
 
 /// The configuration of a cluster connection.
 #[derive(Clone, Debug)]
@@ -82,6 +90,16 @@ pub struct ConnectConfig {
     pub user_agent: String,
     /// Timeout for the response to a non-streaming request.
     pub request_timeout: Duration,
+}
+
+/// Request extension that selects one of a few further connections to the same master, which open on first use. A
+/// request waits once its connection has 250 streams, so numerous watches must not share the connection of a node's Lease.
+#[derive(Clone, Copy, Debug)]
+pub struct SideConnection(pub usize);
+
+impl SideConnection {
+    /// The number of side connections. A master reserves four connections for each node.
+    pub const COUNT: usize = 2;
 }
 
 /// A connection error.
@@ -180,8 +198,10 @@ impl Connection {
     /// connection.
     pub fn set_tls(&self, tls: &ClientTls) -> Result<(), TlsError> {
         let http = http_client(tls, self.liveness)?;
+        let side = side_clients(tls, self.liveness)?;
         self.target.send_modify(|target| {
             target.http = http;
+            target.side = side;
             target.end_watches();
         });
         Ok(())
@@ -221,7 +241,13 @@ pub async fn connect(config: ConnectConfig, wait: Duration) -> Result<Connection
                 .collect::<Vec<_>>();
             return Err(ConnectError::Unreachable { waited: wait, responses: responses.join("; ") });
         }
-        tokio::time::sleep(LEADER_POLL).await;
+        let mut pause = with_jitter(LEADER_POLL);
+        for (_, response) in &round {
+            if let Err(PollError::Overloaded(retry_after)) = response {
+                pause = pause.max(*retry_after);
+            }
+        }
+        tokio::time::sleep(pause).await;
     }
     Ok(start(config, target))
 }
@@ -252,7 +278,7 @@ fn start(config: ConnectConfig, target: Target) -> Connection {
         }
     }));
     Connection {
-        client: kube::Client::new(transport, "default"),
+        client: kube::Client::new(Budgeted::new(transport), "default"),
         target,
         liveness: Liveness::of(&config),
         _stop: stop.drop_guard(),
@@ -268,6 +294,7 @@ fn describe(response: &Result<Leader, PollError>) -> String {
     match response {
         Ok(leader) => format!("reports leader {} (term {})", leader.holder, leader.term),
         Err(PollError::NoLeader) => "is reachable but has no leader".to_owned(),
+        Err(PollError::Overloaded(_)) => "is overloaded".to_owned(),
         Err(PollError::Unreachable(reason)) => reason.clone(),
     }
 }
@@ -310,6 +337,10 @@ fn http_client(tls: &ClientTls, liveness: Liveness) -> Result<Http, TlsError> {
     Ok(Http::new(connector, &options))
 }
 
+fn side_clients(tls: &ClientTls, liveness: Liveness) -> Result<Arc<[Http]>, TlsError> {
+    (0..SideConnection::COUNT).map(|_| http_client(tls, liveness)).collect()
+}
+
 /// Sends one request to one server, without failover; used for joining and by tools. There is no timeout,
 /// because there is no alternative server and a distant or busy master may need longer than `CONNECT_TIMEOUT`.
 pub async fn request_once(
@@ -333,6 +364,8 @@ pub async fn request_once(
 #[derive(Clone, Debug)]
 struct Target {
     http: Http,
+    /// The client of each [`SideConnection`].
+    side: Arc<[Http]>,
     base: Uri,
     /// The masters to poll for the leader.
     servers: Arc<[Uri]>,
@@ -349,6 +382,8 @@ struct Target {
     is_lost: bool,
     /// No watch starts before this time.
     watches_from: tokio::time::Instant,
+    /// Follows the last known size of the cluster.
+    spread: Spread,
 }
 
 impl Target {
@@ -361,6 +396,7 @@ impl Target {
         let refusal = (config.follow_leader && floor > 0).then_some(NO_LEADER_YET);
         Ok(Target {
             http,
+            side: side_clients(&config.tls, Liveness::of(config))?,
             base,
             servers,
             leader: None,
@@ -370,6 +406,7 @@ impl Target {
             deposed: CancellationToken::new(),
             is_lost: false,
             watches_from: tokio::time::Instant::now(),
+            spread: Spread::default(),
         })
     }
 
@@ -401,6 +438,8 @@ impl Target {
 #[derive(Clone, Debug)]
 enum PollError {
     NoLeader,
+    /// The master has refused the poll, and asks for this pause.
+    Overloaded(Duration),
     Unreachable(String),
 }
 
@@ -442,6 +481,9 @@ impl LeaderPoller {
                 .body(transport::Body::default())
                 .map_err(|error| unreachable(error.into()))?;
             let response = self.http.request(request).await.map_err(|error| unreachable(error.into()))?;
+            if response.status() == StatusCode::TOO_MANY_REQUESTS {
+                return Err(PollError::Overloaded(retry_after(&response)));
+            }
             if response.status() != StatusCode::OK {
                 return Err(PollError::NoLeader);
             }
@@ -466,11 +508,18 @@ impl LeaderPoller {
         mut coverage: watch::Receiver<Coverage>,
     ) {
         loop {
-            wait_for_poll(&mut coverage).await;
+            wait_for_poll(&mut coverage, target).await;
             let current = target.borrow().clone();
             self.http.clone_from(&current.http);
             self.servers.clone_from(&current.servers);
             let current_response = self.poll(&current.base).await;
+            if let Err(PollError::Overloaded(retry_after)) = current_response {
+                tokio::time::sleep(retry_after).await;
+                // The master is alive, so the others are asked only if they could have replaced it unannounced.
+                if *coverage.borrow() != Coverage::Insufficient {
+                    continue;
+                }
+            }
             if follow_leader {
                 if current_response.is_ok() {
                     target.send_if_modified(|target| std::mem::take(&mut target.is_lost));
@@ -521,14 +570,16 @@ impl LeaderPoller {
 }
 
 /// Waits until a poll is due.
-async fn wait_for_poll(coverage: &mut watch::Receiver<Coverage>) {
+async fn wait_for_poll(coverage: &mut watch::Receiver<Coverage>, target: &watch::Sender<Target>) {
     loop {
         coverage
             .wait_for(|now| *now != Coverage::Confirmed)
             .await
             .expect("invariant: the sender outlives the polls");
-        // All nodes lose a master at the same instant, so the pauses have jitter.
-        tokio::time::sleep(with_jitter(LEADER_POLL)).await;
+        // All nodes lose a master at the same instant, so the pauses have jitter. They also grow with the cluster, or
+        // the polls of all nodes would keep a slow master from recovering.
+        let delay = target.borrow().spread.random_delay() * REQUESTS_PER_ROUND;
+        tokio::time::sleep(with_jitter(LEADER_POLL) + delay).await;
         let wait = with_jitter(ANNOUNCEMENT_WAIT);
         let _ = tokio::time::timeout(wait, coverage.wait_for(|now| *now != Coverage::Unconfirmed)).await;
         if *coverage.borrow() != Coverage::Confirmed {
@@ -546,8 +597,13 @@ async fn follow_announcements(target: &watch::Sender<Target>, coverage: &watch::
         let mut newer = subscriptions.leaders();
         newer.retain(|leader| Some(leader.since()) > known);
         if known.is_some() && newer.iter().any(|leader| target.borrow().accepts(leader)) {
-            let due = tokio::time::Instant::now() + subscriptions.resume_delay();
+            // A master that has just restarted counts only the nodes that have returned so far.
+            let spread = subscriptions.spread().unwrap_or_default().max(target.borrow().spread);
+            let due = tokio::time::Instant::now() + spread.random_delay();
             target.send_modify(|target| target.watches_from = due);
+        }
+        if let Some(spread) = subscriptions.spread() {
+            target.send_if_modified(|target| std::mem::replace(&mut target.spread, spread) != spread);
         }
         switch_leader(target, newer);
 
@@ -639,11 +695,18 @@ impl Transport {
                 tokio::time::timeout(SUCCESSOR_WAIT, self.target.wait_for(|target| !target.is_lost)).await;
             let due = self.target.borrow().watches_from;
             tokio::time::sleep_until(due).await;
+        } else if request.extensions().get::<Relist>().is_some() {
+            let delay = self.target.borrow().spread.random_delay();
+            tokio::time::sleep(delay).await;
         }
-        let Target { http, base, moved, deposed, refusal, .. } = self.target.borrow().clone();
+        let Target { http, side, base, moved, deposed, refusal, .. } = self.target.borrow().clone();
         if let Some(refusal) = refusal {
             return Err(refusal.into());
         }
+        let http = match request.extensions().get() {
+            Some(SideConnection(index)) => side[index % side.len()].clone(),
+            None => http,
+        };
         let mut switched = if streams {
             moved.cancelled_owned().boxed()
         } else {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
+use component_base::{Backoff, with_jitter};
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER};
 use http::{Method, Request, Response, StatusCode};
@@ -16,6 +17,8 @@ use crate::response::{Lines, Reply, StatusError, rejection, status};
 /// How often a throttled request or an interrupted watch is tried again.
 const RETRIES_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pauses that are added to `Retry-After`, so that clients that were refused together do not return together.
+const THROTTLED: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// Appends the parameters that are not empty to a path.
 pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
@@ -28,17 +31,20 @@ pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
 impl Api {
     /// Sends a request, again if it was throttled, and returns a successful response.
     async fn open(&self, request: Request<Bytes>) -> Result<Response<Body>> {
-        let mut retries = 0;
+        let mut backoff = THROTTLED;
         loop {
             let response = self.send(request.clone()).await?;
             let wait = response.headers().get(RETRY_AFTER).and_then(|wait| wait.to_str().ok()?.parse().ok());
-            match wait.filter(|_| response.status() == StatusCode::TOO_MANY_REQUESTS && retries < RETRIES_MAX)
-            {
-                Some(seconds) => tokio::time::sleep(Duration::from_secs(u64::min(seconds, 30))).await,
-                None if response.status().is_success() => return Ok(response),
-                None => return Err(rejection(response).await),
+            let may_retry =
+                response.status() == StatusCode::TOO_MANY_REQUESTS && backoff.failures() < RETRIES_MAX;
+            match wait {
+                Some(seconds) if may_retry => {
+                    let asked = Duration::from_secs(u64::min(seconds, 30));
+                    tokio::time::sleep(asked + backoff.next_delay()).await;
+                }
+                _ if response.status().is_success() => return Ok(response),
+                _ => return Err(rejection(response).await),
             }
-            retries += 1;
         }
     }
 
@@ -168,7 +174,7 @@ impl Api {
                     failures += 1;
                 }
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(with_jitter(RETRY_PAUSE)).await;
         }
     }
 }

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use component_base::{Backoff, Impact, Job, Task, env};
@@ -19,11 +20,18 @@ use kube::api::{ListParams, WatchParams};
 use kube::core::{Request, Status};
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use tokio::time::Instant;
 
-use super::decode::{parse_version, split_event};
+use super::decode::{outline, parse_version, split_event};
 use super::standby::StandbyBuffer;
+use crate::retry_budget::is_refusal;
+use crate::transport::Relist;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+/// The pauses before a relist. A server that is too slow for a watch to catch up expires it again after each list.
+const RELIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
+/// The time that a watch must last for those pauses to start over.
+const RELIST_RESET_AFTER: Duration = Duration::from_secs(10);
 /// A stale cache is only a warning, because the cause is usually elsewhere, such as a conversion webhook. The
 /// tolerance covers a failover, which interrupts every watch.
 pub(super) const JOB: Job = Job::new(
@@ -53,9 +61,16 @@ pub(super) struct Collection {
     pub(super) fields: Option<String>,
     /// Whether to ask for only the part of each object that workers use.
     pub(super) is_projected: bool,
+    /// Whether to keep only the [`outline`] of each object.
+    pub(super) is_outlined: bool,
 }
 
 impl Collection {
+    /// Returns the part of an object that is cached.
+    fn cached_part<'a>(&self, object: &'a str) -> Result<Cow<'a, str>, serde_json::Error> {
+        Ok(if self.is_outlined { outline(object)?.into() } else { object.into() })
+    }
+
     fn with_projection(&self, mut request: http::Request<Vec<u8>>) -> http::Request<Vec<u8>> {
         if self.is_projected {
             request.headers_mut().insert(PROJECTION_HEADER, HeaderValue::from_static(WORKER_PROJECTION));
@@ -125,22 +140,26 @@ pub(super) struct Reflector {
     client: Client,
     collection: Collection,
     sink: Arc<StandbyBuffer>,
+    has_listed: AtomicBool,
 }
 
 impl Reflector {
     pub(super) fn new(client: Client, collection: Collection, sink: Arc<StandbyBuffer>) -> Reflector {
-        Reflector { client, collection, sink }
+        Reflector { client, collection, sink, has_listed: AtomicBool::new(false) }
     }
 
     /// Runs until the future is dropped. Failures are reported to `task` and retried with backoff.
     pub(super) async fn run(&self, task: &Task) {
         let mut state = State::List;
         let mut backoff = BACKOFF;
+        let mut relist_backoff = RELIST_BACKOFF;
+        let mut listed_at = Instant::now();
         loop {
             let (verb, error) = match &mut state {
                 State::List => match self.list(task).await {
                     Ok(resource_version) => {
                         state = State::Watch { resource_version };
+                        listed_at = Instant::now();
                         backoff.reset();
                         task.succeed();
                         continue;
@@ -158,6 +177,10 @@ impl Reflector {
                 }
             };
             if matches!(error, ReflectorError::Expired) {
+                if listed_at.elapsed() >= RELIST_RESET_AFTER {
+                    relist_backoff.reset();
+                }
+                relist_backoff.wait().await;
                 state = State::List;
                 backoff.reset();
                 continue;
@@ -170,15 +193,15 @@ impl Reflector {
 
     /// Replaces the store's contents with a full list and returns the list's resourceVersion.
     async fn list(&self, task: &Task) -> Result<String, ReflectorError> {
-        let requests = Request::new(&self.collection.path);
         let mut params = ListParams { limit: Some(LIST_PAGE_SIZE), ..ListParams::default() };
         params.field_selector.clone_from(&self.collection.fields);
         let mut items: Vec<Box<str>> = Vec::new();
         let resource_version = loop {
-            let response = self.client.request_text(self.collection.with_projection(requests.list(&params)?));
-            let body = task.expect_within(RESPONSE_TIME_MAX, "a list", response).await.map_err(Box::new)?;
+            let body = self.page(&params, task).await?;
             let page: Page = serde_json::from_str(&body)?;
-            items.extend(page.items.iter().map(|item| item.get().into()));
+            for item in &page.items {
+                items.push(self.collection.cached_part(item.get())?.into());
+            }
             let ListMetadata { resource_version, continue_token } = page.metadata;
             match continue_token.filter(|token| !token.is_empty()) {
                 Some(token) => params.continue_token = Some(token),
@@ -186,7 +209,28 @@ impl Reflector {
             }
         };
         self.sink.replace(&items, parse_version(&resource_version)).await;
+        self.has_listed.store(true, Ordering::Relaxed);
         Ok(resource_version)
+    }
+
+    /// Reads one page of a list. A refused page is requested again, because a list that started over after each refusal
+    /// might never end.
+    async fn page(&self, params: &ListParams, task: &Task) -> Result<String, ReflectorError> {
+        let mut backoff = BACKOFF;
+        loop {
+            let mut request =
+                self.collection.with_projection(Request::new(&self.collection.path).list(params)?);
+            if params.continue_token.is_none() && self.has_listed.load(Ordering::Relaxed) {
+                request.extensions_mut().insert(Relist);
+            }
+            match task.expect_within(RESPONSE_TIME_MAX, "a list", self.client.request_text(request)).await {
+                Err(kube::Error::Api(status)) if is_refusal(status.code) => {
+                    task.fail(&format!("failed to list {}: {}", self.collection.path, status.message));
+                    backoff.wait().await;
+                }
+                result => return Ok(result.map_err(Box::new)?),
+            }
+        }
     }
 
     /// Applies watch events and advances `resource_version` until the watch ends.
@@ -231,7 +275,8 @@ impl Reflector {
         };
         match event_type {
             "ADDED" | "MODIFIED" | "DELETED" => {
-                let version = self.sink.change(object, event_type == "DELETED")?;
+                let version =
+                    self.sink.change(&self.collection.cached_part(object)?, event_type == "DELETED")?;
                 if !version.is_empty() {
                     *resource_version = version;
                 }

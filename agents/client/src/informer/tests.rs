@@ -166,6 +166,34 @@ async fn closed_watch_resumes_and_expired_watch_relists() {
     informers.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn refused_page_does_not_restart_the_list() {
+    let script = Script::default()
+        .then(200, list(5, Some("more"), &[map("a", 1)]))
+        .then(429, json!({"kind": "Status", "code": 429}).to_string())
+        .then(200, list(5, None, &[map("b", 2)]));
+    let informers = script.informers();
+    let maps = informers.of::<ConfigMap>();
+    maps.wait_for_version(5).await;
+    assert_eq!(maps.count(), 2);
+    assert!(script.requests()[2].contains("continue=more"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_that_keep_expiring_slow_the_lists_down() {
+    let mut script = Script::default();
+    for _ in 0..100 {
+        script = script
+            .then(200, list(5, None, &[]))
+            .then(410, json!({"kind": "Status", "code": 410}).to_string());
+    }
+    let informers = script.informers();
+    informers.of::<ConfigMap>();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let lists = script.requests().len() / 2;
+    assert!((10..20).contains(&lists), "{lists}");
+}
+
 #[tokio::test]
 async fn standby_buffers_events_until_activated() {
     let events = [

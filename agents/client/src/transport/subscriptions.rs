@@ -9,13 +9,15 @@ use std::time::Duration;
 use component_base::Backoff;
 use component_base::env;
 use endpoints::leader::{Announcement, LEADER_PATH, Leader, WATCH_QUERY};
-use http::{Request, Uri};
+use http::{Request, StatusCode, Uri};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 use transport::Client as Http;
+
+use crate::retry_budget::retry_after;
 
 /// Polls stand in for missing subscriptions, so this delays no failover.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
@@ -25,6 +27,21 @@ const SPREAD_PER_NODE: Duration = Duration::from_millis(1);
 /// That time stops growing at upstream's largest cluster.
 const SPREAD_NODES_MAX: usize = 5000;
 const LINE_BYTES_MAX: usize = 16 * 1024;
+
+/// The period over which the nodes of a cluster spread what they would otherwise all do at once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Spread(Duration);
+
+impl Spread {
+    fn of(announcement: &Announcement) -> Spread {
+        Spread(SPREAD_PER_NODE * announcement.subscribers.min(SPREAD_NODES_MAX) as u32)
+    }
+
+    /// Returns a random part of the period.
+    pub(super) fn random_delay(self) -> Duration {
+        self.0.mul_f64(env::rng().f64())
+    }
+}
 
 /// How far announcements make polling unnecessary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,14 +107,13 @@ impl Subscriptions {
         self.by_master.keys().filter_map(|master| self.leader(master)).collect()
     }
 
-    /// Returns a random delay for this node's watches, so that a new holder does not get those of all nodes at once.
-    pub(super) fn resume_delay(&self) -> Duration {
-        let counts = self.by_master.keys().map(|master| match self.heard(master) {
-            Heard::Open(announcement) => announcement.subscribers,
-            Heard::Nothing | Heard::Ended => 0,
+    /// Returns the spread for the largest number of nodes that a master has announced, if any subscription is open.
+    pub(super) fn spread(&self) -> Option<Spread> {
+        let announced = self.by_master.keys().filter_map(|master| match self.heard(master) {
+            Heard::Open(announcement) => Some(Spread::of(&announcement)),
+            Heard::Nothing | Heard::Ended => None,
         });
-        let nodes = counts.max().unwrap_or(0).min(SPREAD_NODES_MAX);
-        SPREAD_PER_NODE.mul_f64(nodes as f64 * env::rng().f64())
+        announced.max()
     }
 
     /// Returns whether the subscription to `master` has broken.
@@ -139,10 +155,13 @@ async fn subscribe(http: Http, master: Uri, heard: Arc<Mutex<Heard>>, changed: A
     };
     loop {
         let Err(error) = read(&http, &master, |announcement| publish(Heard::Open(announcement))).await;
-        if matches!(*heard.lock(), Heard::Open(_)) {
+        let last = heard.lock().clone();
+        if let Heard::Open(announcement) = last {
             tracing::debug!(%master, %error, "leader watch ended");
             publish(Heard::Ended);
             backoff.reset();
+            // Each node that returns costs the master a TLS handshake.
+            tokio::time::sleep(Spread::of(&announcement).random_delay()).await;
         }
         backoff.wait().await;
     }
@@ -152,7 +171,12 @@ async fn subscribe(http: Http, master: Uri, heard: Arc<Mutex<Heard>>, changed: A
 async fn read(http: &Http, master: &Uri, announce: impl Fn(Announcement)) -> Result<Infallible, BoxError> {
     let authority = master.authority().ok_or("the master has no URL")?;
     let request = Request::get(format!("https://{authority}{LEADER_PATH}?{WATCH_QUERY}"));
-    let mut body = http.request(request.body(transport::Body::default())?).await?.into_body();
+    let response = http.request(request.body(transport::Body::default())?).await?;
+    if response.status() == StatusCode::TOO_MANY_REQUESTS {
+        tokio::time::sleep(retry_after(&response)).await;
+        return Err("the master is overloaded".into());
+    }
+    let mut body = response.into_body();
     let mut buffer = Vec::new();
     while buffer.len() <= LINE_BYTES_MAX {
         let frame = body.frame().await.ok_or("closed by the master")??;
