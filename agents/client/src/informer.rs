@@ -43,6 +43,7 @@ use std::sync::{Arc, Weak};
 
 use component_base::{Health, Tasks};
 use k8s_openapi::api::core::v1::Pod;
+use kube::core::ObjectMeta;
 use kube::{Client, Resource};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -188,6 +189,9 @@ impl<K: Kind> Informer<K> {
 /// The identity of a shared informer: object type, collection path, field selector and whether it is projected.
 type Key = (TypeId, String, Option<String>, bool);
 
+/// Receives the old and the new metadata of a changed object.
+pub(crate) type Observer = Arc<dyn Fn(Option<&ObjectMeta>, Option<&ObjectMeta>) + Send + Sync>;
+
 #[derive(Default)]
 struct Running {
     shared: HashMap<Key, Arc<Store>>,
@@ -205,6 +209,8 @@ pub struct Informers {
     projected_form: Form,
     /// Signals the reflectors to start over.
     relists: watch::Sender<()>,
+    /// Sees every change before the event handlers do.
+    observer: Option<Observer>,
 }
 
 impl Informers {
@@ -216,6 +222,7 @@ impl Informers {
             tasks: Tasks::new(&Health::default()),
             projected_form: Form::Decoded,
             relists: watch::Sender::new(()),
+            observer: None,
         }
     }
 
@@ -223,6 +230,11 @@ impl Informers {
     /// process could not hold all Nodes once for each of thousands of hollow nodes.
     pub fn hollow(client: Client) -> Informers {
         Informers { projected_form: Form::Discarded, ..Informers::new(client) }
+    }
+
+    /// Creates a factory whose informers pass every change to `observer` before any event handler.
+    pub(crate) fn observed(client: Client, observer: Observer) -> Informers {
+        Informers { observer: Some(observer), ..Informers::new(client) }
     }
 
     /// Returns the list of jobs in which each informer reports that it cannot list or watch. The agents that
@@ -260,7 +272,8 @@ impl Informers {
     /// Returns an informer for a resource found through discovery.
     ///
     /// Reuses the cache of a shared informer if one already watches the whole resource. Otherwise starts a
-    /// metadata-only informer, which runs until [`DynamicInformer::stop`] or [`Informers::stop`] is called.
+    /// metadata-only informer, which runs until [`DynamicInformer::stop`] or [`Informers::stop`] is called. That
+    /// keeps only names, UIDs, resourceVersions, owners, finalizers and deletion timestamps.
     pub fn dynamic(&self, resource: &ApiResource) -> DynamicInformer {
         let path = resource.collection_path();
         let mut running = self.running.lock();
@@ -271,8 +284,13 @@ impl Informers {
             return DynamicInformer { store: store.clone(), stop: None };
         }
         let stop = CancellationToken::new();
-        let collection =
-            Collection { kind: resource.kind.clone().into(), path, fields: None, is_projected: false };
+        let collection = Collection {
+            kind: resource.kind.clone().into(),
+            path,
+            fields: None,
+            is_projected: false,
+            is_outlined: true,
+        };
         let store = self.spawn(&mut running, collection, decode::<Metadata>, Form::Decoded, stop.clone());
         DynamicInformer { store, stop: Some(stop) }
     }
@@ -340,6 +358,10 @@ impl Informers {
         stop: CancellationToken,
     ) -> Arc<Store> {
         let store = Arc::new(Store::new(collection.kind.to_string(), decode, form));
+        if let Some(observer) = self.observer.clone() {
+            DynamicInformer { store: store.clone(), stop: None }
+                .on_change(move |old, new| observer(old, new));
+        }
         let buffer = Arc::new(StandbyBuffer::new(store.clone(), running.is_standby));
         running.buffers.retain(|buffer| buffer.strong_count() > 0);
         running.buffers.push(Arc::downgrade(&buffer));
@@ -368,5 +390,11 @@ impl Informers {
 }
 
 fn collection<K: Resource<DynamicType = ()>>(fields: Option<String>) -> Collection {
-    Collection { kind: K::kind(&()), path: K::url_path(&(), None), fields, is_projected: false }
+    Collection {
+        kind: K::kind(&()),
+        path: K::url_path(&(), None),
+        fields,
+        is_projected: false,
+        is_outlined: false,
+    }
 }

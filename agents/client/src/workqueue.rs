@@ -2,9 +2,11 @@
 //! `util/workqueue`.
 //!
 //! A key is queued at most once, is never processed by two workers at a time, and is retried with exponential
-//! backoff.
+//! backoff. A queue that has joined a [`QueueGroup`] shares its workers among namespaces, and between old and new work.
 
+mod group;
 mod metrics;
+mod ready;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +14,17 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use component_base::Backoff;
+use component_base::{Backoff, with_jitter};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::group::Member;
+pub use self::group::QueueGroup;
 use self::metrics::QueueMetrics;
+use self::ready::{Ready, Ticket};
+use crate::informer::ObjectKey;
 use crate::metrics::{ScrapeHook, before_scrape};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
@@ -32,12 +38,13 @@ pub struct Workqueue<T> {
     retry: Backoff,
 }
 
+/// Returns the object that a key stands for.
+type ObjectOf<T> = fn(&T) -> &ObjectKey;
+
 struct State<T> {
     is_open: bool,
-    /// Ready keys, ordered by priority and then by arrival.
-    ready: BTreeMap<(Reverse<i32>, u64), T>,
-    /// The sequence number of the last key that became ready.
-    sequence: u64,
+    ready: Ready<T>,
+    group: Option<(QueueGroup, ObjectOf<T>)>,
     priority: fn(&T) -> i32,
     /// Keys that are ready, or were added while being processed, with the time at which they were added.
     dirty: BTreeMap<T, Instant>,
@@ -46,7 +53,8 @@ struct State<T> {
     delayed: BTreeMap<T, Instant>,
     /// The entries of `delayed`, ordered by deadline.
     due: BTreeSet<(Instant, T)>,
-    failures: BTreeMap<T, Backoff>,
+    /// The number of consecutive failures of each key.
+    failures: BTreeMap<T, u32>,
     /// The end of each key's backoff period.
     backoff_until: BTreeMap<T, Instant>,
     metrics: Option<QueueMetrics>,
@@ -69,8 +77,8 @@ impl<T: Clone + Ord> Workqueue<T> {
         Workqueue {
             state: Mutex::new(State {
                 is_open: true,
-                ready: BTreeMap::new(),
-                sequence: 0,
+                ready: Ready::new(),
+                group: None,
                 priority,
                 dirty: BTreeMap::new(),
                 processing: BTreeMap::new(),
@@ -99,11 +107,20 @@ impl<T: Clone + Ord> Workqueue<T> {
         })
     }
 
+    /// Makes this queue a member of `group`. `object_of` returns the object that a key stands for.
+    pub fn join(self: &Arc<Self>, group: &QueueGroup, object_of: fn(&T) -> &ObjectKey)
+    where
+        T: Send + 'static,
+    {
+        self.state.lock().group = Some((group.clone(), object_of));
+        group.add(Arc::<Self>::downgrade(self));
+    }
+
     /// Drops all keys and ignores new ones until the queue is reopened.
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.is_open = false;
-        state.ready.clear();
+        state.ready = Ready::new();
         state.dirty.clear();
         state.delayed.clear();
         state.due.clear();
@@ -136,10 +153,15 @@ impl<T: Clone + Ord> Workqueue<T> {
 
     /// Adds a key after a delay that doubles with each consecutive failure.
     pub fn retry(&self, key: T) {
+        self.retry_with(key, self.retry);
+    }
+
+    /// Like [`Workqueue::retry`], with the delays of `backoff`.
+    pub fn retry_with(&self, key: T, backoff: Backoff) {
         let delay = {
             let mut state = self.state.lock();
             state.record(|metrics| metrics.retries.inc());
-            state.failures.entry(key.clone()).or_insert(self.retry).next_delay()
+            state.count_failure(&key, backoff)
         };
         self.add_after(key, delay);
     }
@@ -148,8 +170,13 @@ impl<T: Clone + Ord> Workqueue<T> {
     /// period follows `backoff` over consecutive failures, so that a failing key cannot starve others.
     pub fn back_off(&self, key: &T, backoff: Backoff) {
         let mut state = self.state.lock();
-        let delay = state.failures.entry(key.clone()).or_insert(backoff).next_delay();
+        let delay = state.count_failure(key, backoff);
         state.backoff_until.insert(key.clone(), Instant::now() + delay);
+    }
+
+    /// Returns the number of consecutive failures of a key.
+    pub fn failures(&self, key: &T) -> u32 {
+        self.state.lock().failures.get(key).copied().unwrap_or(0)
     }
 
     /// Resets the failure count and backoff of a key.
@@ -174,7 +201,7 @@ impl<T: Clone + Ord> Workqueue<T> {
                 let mut state = self.state.lock();
                 state.release_due(Instant::now());
                 if let Some(key) = state.take() {
-                    if !state.ready.is_empty() {
+                    if state.ready.len() > 0 {
                         self.changed.notify_one();
                     }
                     return key;
@@ -209,6 +236,12 @@ impl<T: Clone + Ord> Workqueue<T> {
     /// Returns the number of ready keys.
     pub fn ready_len(&self) -> usize {
         self.state.lock().ready.len()
+    }
+}
+
+impl<T: Clone + Ord + Send> Member for Workqueue<T> {
+    fn for_each_ready(&self, visit: &mut dyn FnMut(&Ticket)) {
+        self.state.lock().ready.tickets().for_each(visit);
     }
 }
 
@@ -264,24 +297,37 @@ impl<T: Clone + Ord> State<T> {
         }
     }
 
+    /// Returns the delay before the key's next attempt.
+    fn count_failure(&mut self, key: &T, backoff: Backoff) -> Duration {
+        let failures = self.failures.entry(key.clone()).or_default();
+        *failures = failures.saturating_add(1);
+        with_jitter(backoff.exact_delay(*failures))
+    }
+
     fn add(&mut self, key: T) {
-        if !self.is_open || self.dirty.contains_key(&key) {
+        if !self.is_open {
             return;
         }
-        self.dirty.insert(key.clone(), Instant::now());
-        self.record(|metrics| metrics.adds.inc());
+        if !self.dirty.contains_key(&key) {
+            self.dirty.insert(key.clone(), Instant::now());
+            self.record(|metrics| metrics.adds.inc());
+        }
         if !self.processing.contains_key(&key) {
             self.push(key);
         }
     }
 
     fn push(&mut self, key: T) {
-        self.sequence += 1;
-        self.ready.insert((Reverse((self.priority)(&key)), self.sequence), key);
+        let (namespace, cause) = match &self.group {
+            Some((group, object_of)) => (object_of(&key).namespace.clone(), group.cause_of(object_of(&key))),
+            None => (String::new(), None),
+        };
+        let priority = Reverse((self.priority)(&key));
+        self.ready.push(key, Ticket { priority, namespace, cause, since: Instant::now() });
     }
 
     fn take(&mut self) -> Option<T> {
-        let (_, key) = self.ready.pop_first()?;
+        let key = self.ready.pop(Instant::now())?;
         if let Some(added) = self.dirty.remove(&key) {
             self.record(|metrics| metrics.queue_duration.observe(added.elapsed().as_secs_f64()));
         }
@@ -313,7 +359,88 @@ impl<T: Clone + Ord> State<T> {
 
 #[cfg(test)]
 mod tests {
+    use kube::core::ObjectMeta;
+    use serde_json::json;
+
     use super::*;
+
+    /// A queue in a group, which gives the namespace `urgent` a higher priority.
+    struct Grouped {
+        group: QueueGroup,
+        queue: Arc<Workqueue<ObjectKey>>,
+        revision: u64,
+    }
+
+    impl Grouped {
+        /// Creates the queue with the objects `flood/0` to `flood/99`.
+        fn flooded() -> Grouped {
+            let priority = |key: &ObjectKey| i32::from(key.namespace == "urgent");
+            let queue = Arc::new(Workqueue::by_priority(Duration::from_secs(1), priority));
+            let mut grouped = Grouped { group: QueueGroup::default(), queue, revision: 0 };
+            grouped.queue.join(&grouped.group, |key| key);
+            (0..100).for_each(|index| grouped.write("flood", &index.to_string(), None));
+            grouped
+        }
+
+        fn write(&mut self, namespace: &str, name: &str, owner: Option<&str>) {
+            self.revision += 1;
+            let owners = owner.map(|owner| json!([{"name": owner, "controller": true}]));
+            let meta = json!({"namespace": namespace, "name": name, "ownerReferences": owners,
+                "resourceVersion": self.revision.to_string()});
+            self.group.observe(None, Some(&serde_json::from_value::<ObjectMeta>(meta).expect("metadata")));
+            self.queue.add(ObjectKey::new(namespace, name));
+        }
+
+        async fn expect(&self, names: &[&str]) {
+            for name in names {
+                let work = self.queue.take().await;
+                assert_eq!(work.key().name, *name);
+                work.finish();
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn latest_change_and_its_dependents_alternate_with_the_backlog() {
+        let mut grouped = Grouped::flooded();
+        grouped.expect(&["0", "1"]).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        grouped.write("flood", "new", None);
+        grouped.write("flood", "child-of-new", Some("new"));
+        grouped.write("flood", "child-of-old", Some("0"));
+        grouped.expect(&["new", "2", "child-of-new", "3", "99", "4"]).await;
+        grouped.write("flood", "50", None);
+        grouped.expect(&["50", "5"]).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn continuing_flood_delays_neither_other_namespaces_nor_higher_priorities() {
+        let mut grouped = Grouped::flooded();
+        for (namespace, name) in
+            [("shop", "web"), ("urgent", "a"), ("urgent", "b"), ("flood", "x"), ("flood", "y")]
+        {
+            grouped.write(namespace, name, None);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        grouped.expect(&["b", "a", "y", "0", "x", "web"]).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backlog_is_reported_only_while_ready_keys_have_waited_long() {
+        let mut grouped = Grouped::flooded();
+        grouped.write("another", "web", None);
+        grouped.queue.add_after(ObjectKey::new("flood", "delayed"), Duration::from_secs(60));
+        assert_eq!(grouped.group.backlog(), None);
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        let namespaces =
+            json!([{"name": "namespace flood", "amount": 100}, {"name": "namespace another", "amount": 1}]);
+        let expected = json!({"items": 101, "oldestSeconds": 12, "namespaces": namespaces});
+        assert_eq!(json!(grouped.group.backlog()), expected);
+        while grouped.queue.ready_len() > 0 {
+            grouped.queue.take().await.finish();
+        }
+        assert_eq!(grouped.group.backlog(), None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn key_is_deduplicated_and_not_processed_concurrently() {

@@ -52,7 +52,6 @@ impl Reconciler for Deployments {
     type Dependent = ReplicaSet;
     type State = ();
     const NAME: &'static str = "deployment-controller";
-    const READS_NAMESPACE: bool = true;
 
     fn new(informers: &Informers) -> Deployments {
         Deployments { pods: informers.of() }
@@ -88,17 +87,24 @@ impl Reconciler for Deployments {
         let pods = sets
             .flat_map(|set| lookup::controlled_by(&self.pods, namespace, set.metadata.name.as_deref()))
             .collect();
-        plan(&View { deployment, sets: input.dependents, pods, now: input.now })
+        let is_name_taken = &|name: &str| {
+            // A set of this Deployment that has only just reached the cache is no collision.
+            let cached = input.workloads.dependent(&ObjectKey::new(namespace, name));
+            input.dependents.iter().any(|set| set.metadata.name.as_deref() == Some(name))
+                || cached.is_some_and(|set| !controller_ref::is_controlled_by(set.as_ref(), uid))
+        };
+        plan(&View { deployment, sets: input.dependents.clone(), is_name_taken, pods, now: input.now })
     }
 }
 
 /// The inputs for syncing a Deployment.
-#[derive(Debug)]
 pub struct View<'a> {
     /// The Deployment.
     pub deployment: &'a Deployment,
-    /// The ReplicaSets in its namespace.
+    /// The ReplicaSets that it may control or adopt.
     pub sets: Vec<Arc<ReplicaSet>>,
+    /// Returns whether its namespace has a ReplicaSet with this name.
+    pub is_name_taken: &'a dyn Fn(&str) -> bool,
     /// The pods of its ReplicaSets; needed only for the `Recreate` strategy.
     pub pods: Vec<Arc<Pod>>,
     /// The current time.
@@ -116,7 +122,7 @@ pub fn plan(view: &View<'_>) -> Plan {
     }
     let mut sync = DeploymentSync {
         deployment,
-        in_namespace: &view.sets,
+        is_name_taken: view.is_name_taken,
         sets: ReplicaSets::of(deployment, claimed.owned),
         conditions: deployment.status.clone().unwrap_or_default().conditions.unwrap_or_default(),
         actions: Vec::new(),
@@ -141,7 +147,7 @@ pub fn plan(view: &View<'_>) -> Plan {
 /// The working state of one sync.
 struct DeploymentSync<'a> {
     deployment: &'a Deployment,
-    in_namespace: &'a [Arc<ReplicaSet>],
+    is_name_taken: &'a dyn Fn(&str) -> bool,
     sets: ReplicaSets,
     conditions: Vec<DeploymentCondition>,
     actions: Vec<Action>,
@@ -241,7 +247,7 @@ impl DeploymentSync<'_> {
 
     fn create_new(&mut self, size: i32) {
         let new = replica_sets::new_set(self.deployment, &self.sets, size);
-        if self.in_namespace.iter().any(|set| set.metadata.name.as_deref() == Some(new.name.as_str())) {
+        if (self.is_name_taken)(&new.name) {
             // Hash collision: a higher `collisionCount` yields a different name on the next sync.
             self.collisions += 1;
             return;

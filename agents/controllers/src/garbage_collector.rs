@@ -45,7 +45,7 @@ const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest that a failing cache or discovery endpoint can delay an owner's finalizer.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The garbage collector. Keys are object UIDs.
+/// The garbage collector. A key has the namespace of an object, and its UID as the name.
 pub struct GarbageCollector {
     monitors: Arc<ResourceMonitors>,
     state: Arc<Mutex<State>>,
@@ -96,6 +96,10 @@ impl GarbageCollector {
 }
 
 impl State {
+    fn key_of(&self, uid: String) -> ObjectKey {
+        ObjectKey::new(self.graph.namespace_of(&uid), uid)
+    }
+
     fn synced_version(&self, kind: KindId) -> u64 {
         self.caches.get(&kind).and_then(Option::as_ref).map_or(0, DynamicInformer::synced_version)
     }
@@ -148,15 +152,16 @@ fn sync_kinds(shared: &Arc<Mutex<State>>, queue: &Queue, changes: &MonitorChange
         informer.on_change(move |old, new| {
             let Some(state) = state.upgrade() else { return };
             let affected = state.lock().apply(kind, old, new);
-            enqueue(&queue, affected);
+            enqueue(&state, &queue, affected);
         });
         shared.lock().caches.insert(kind, Some(informer.clone()));
     }
-    enqueue(queue, affected);
+    enqueue(shared, queue, affected);
 }
 
-fn enqueue(queue: &Queue, uids: Vec<String>) {
-    uids.into_iter().for_each(|uid| queue.add(ObjectKey::new("", uid)));
+fn enqueue(state: &Mutex<State>, queue: &Queue, uids: Vec<String>) {
+    let state = state.lock();
+    uids.into_iter().for_each(|uid| queue.add(state.key_of(uid)));
 }
 
 impl Controller for GarbageCollector {
@@ -188,7 +193,8 @@ impl Controller for GarbageCollector {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        self.state.lock().graph.candidates().into_iter().map(|uid| ObjectKey::new("", uid)).collect()
+        let state = self.state.lock();
+        state.graph.candidates().into_iter().map(|uid| state.key_of(uid)).collect()
     }
 
     fn reset(&self) {

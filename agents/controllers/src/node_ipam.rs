@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Node;
 use client::{Informer, Informers, ObjectKey};
@@ -13,6 +14,9 @@ use serde_json::json;
 use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
+
+/// The delay of a sync, for each node of the cluster. A sync reads all nodes, so in a large cluster many new ones share one.
+const DELAY_PER_NODE: Duration = Duration::from_micros(200);
 
 /// The parameters of pod CIDR allocation.
 #[derive(Clone, Debug)]
@@ -60,11 +64,11 @@ impl Controller for NodeIpamController {
     }
 
     fn watch(&self, queue: &Queue) {
-        let queue = queue.clone();
+        let (queue, nodes) = (queue.clone(), self.nodes.clone());
         self.nodes.on_change(move |change| {
             let needs_sync = change.new.as_ref().is_none_or(|node| pod_cidr_of(node).is_none());
             if needs_sync {
-                queue.add(ObjectKey::default());
+                queue.add_after(ObjectKey::default(), DELAY_PER_NODE.mul_f64(nodes.count() as f64));
             }
         });
     }

@@ -29,6 +29,8 @@ pub const TERMINATED_MAX: usize = 12_500;
 /// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
 const PERIOD: Duration = Duration::from_secs(20);
+/// The delay of the sync after a node is deleted. A sync reads all nodes, so many deletions share one.
+const NODE_DELETION_DELAY: Duration = Duration::from_secs(1);
 /// The taint with which an administrator marks a node as shut down (non-graceful node shutdown).
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
@@ -79,7 +81,7 @@ impl Controller for PodGcController {
         let queue = queue.clone();
         self.nodes.on_change(move |change| {
             if change.new.is_none() {
-                queue.add(ObjectKey::default());
+                queue.add_after(ObjectKey::default(), NODE_DELETION_DELAY);
             }
         });
     }

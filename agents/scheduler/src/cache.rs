@@ -58,6 +58,8 @@ pub(crate) struct SchedulerCache {
     pods: BTreeMap<ObjectKey, CachedPod>,
     /// Pending pods that have had a scheduling attempt.
     tried: BTreeMap<ObjectKey, Attempts>,
+    /// The pods that no change of the cluster has requeued since their last attempt.
+    parked: BTreeSet<ObjectKey>,
 }
 
 /// How often a pending pod has been tried, and since when.
@@ -147,14 +149,15 @@ impl SchedulerCache {
             known.leave(&mut self.nodes);
             if matches!(assumed, Some(Assumed::Bound(_))) {
                 self.tried.remove(&ObjectKey::of(pod));
+                self.parked.remove(&ObjectKey::of(pod));
             }
             known.assumed = assumed;
             known.join(&mut self.nodes);
         }
     }
 
-    /// Starts a scheduling attempt: returns the pod and a snapshot of the cluster, and marks the pod as
-    /// [`tried`](SchedulerCache::tried). Returns `None` if the pod is not pending.
+    /// Starts a scheduling attempt: returns the pod and a snapshot of the cluster, and keeps the pod for
+    /// [`SchedulerCache::unpark`]. Returns `None` if the pod is not pending.
     pub(crate) fn attempt(&mut self, key: &ObjectKey) -> Option<(Arc<Pod>, ClusterView)> {
         let known = self.pods.get(key).filter(|known| is_waiting(&known.pod))?;
         let reserved = match &known.assumed {
@@ -170,6 +173,7 @@ impl SchedulerCache {
         let attempts =
             self.tried.entry(key.clone()).or_insert_with(|| Attempts { count: 0, since: Instant::now() });
         attempts.count = attempts.count.saturating_add(1);
+        self.parked.insert(key.clone());
         Some((known.pod.whole.load(), view))
     }
 
@@ -178,9 +182,22 @@ impl SchedulerCache {
         self.tried.get(key).copied()
     }
 
-    /// Returns the pending pods that have already had a scheduling attempt.
-    pub(crate) fn tried(&self) -> impl Iterator<Item = &Arc<Pod>> {
-        self.tried.keys().filter_map(move |key| self.pods.get(key)).map(|known| &*known.pod.whole)
+    /// Returns the pending pods that have had an attempt and that `may_fit_now` selects, which the caller must requeue.
+    /// Each is returned once per attempt. Otherwise deleting many pending pods would cost the square of their number.
+    pub(crate) fn unpark(&mut self, may_fit_now: fn(&Pod) -> bool) -> Vec<Arc<Pod>> {
+        let mut selected = Vec::new();
+        self.parked.retain(|key| {
+            if !self.tried.contains_key(key) {
+                return false;
+            }
+            let Some(known) = self.pods.get(key) else { return false };
+            let is_selected = may_fit_now(&known.pod.whole);
+            if is_selected {
+                selected.push(known.pod.whole.load());
+            }
+            !is_selected
+        });
+        selected
     }
 
     /// Returns a snapshot. Drop it before the cache changes, or the change copies the map of all nodes.

@@ -9,6 +9,7 @@ use client::kube::ResourceExt;
 use client::pod_resources::effective_requests;
 use client::volume_claims::claim_names;
 use client::{Change, ObjectKey, Workqueue};
+use component_base::Backoff;
 use parking_lot::Mutex;
 
 use crate::cache::SchedulerCache;
@@ -17,6 +18,8 @@ use crate::snapshot::{depends_on_other_pods, is_finished, is_waiting, node_name,
 
 /// Delay before unschedulable pods are retried after a cluster change, which coalesces bursts of events.
 const REQUEUE_DELAY: Duration = Duration::from_millis(100);
+/// The delays after failed bindings. A full store fails those of all pods, and each retry runs the whole algorithm.
+const BINDING_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
 
 /// An entry in the scheduling queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,7 +78,7 @@ impl LeaderState {
     }
 
     /// Queues a new pod, or the unschedulable pods that this change may help.
-    fn requeue_affected(&self, change: &Change<Pod>) {
+    fn requeue_affected(&mut self, change: &Change<Pod>) {
         match affected(change) {
             Requeue::Itself => change.new.iter().for_each(|pod| self.queue.add(Queued::of(pod))),
             Requeue::AllWaiting => self.retry(|_| true),
@@ -120,14 +123,14 @@ impl LeaderState {
     /// Releases the capacity that was assumed for a pod whose binding failed, and retries the pod.
     pub(crate) fn binding_failed(&mut self, pod: &Pod) {
         self.cluster.assume(pod, None);
-        self.queue.retry(Queued::of(pod));
+        self.queue.retry_with(Queued::of(pod), BINDING_BACKOFF);
         self.retry(|_| true);
     }
 
     /// Requeues the unschedulable pods selected by `may_fit_now`. All other pending pods are already queued.
-    fn retry(&self, may_fit_now: fn(&Pod) -> bool) {
-        for pod in self.cluster.tried().filter(|pod| may_fit_now(pod)) {
-            self.queue.add_after(Queued::of(pod), REQUEUE_DELAY);
+    fn retry(&mut self, may_fit_now: fn(&Pod) -> bool) {
+        for pod in self.cluster.unpark(may_fit_now) {
+            self.queue.add_after(Queued::of(&pod), REQUEUE_DELAY);
         }
     }
 }

@@ -13,8 +13,8 @@ use client::kube::{self, Client, ResourceExt};
 use client::resource_claims::ClaimError;
 use client::volume_claims::{SELECTED_NODE, annotation};
 use client::{
-    Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, Recorder, Workqueue, catch_panic,
-    event_queue, quarantine, while_held,
+    Change, EventQueue, HeldLease, Informer, Informers, ObjectKey, QueueGroup, Recorder, Workqueue,
+    catch_panic, event_queue, quarantine, while_held,
 };
 use cluster_probes::Mutant;
 use component_base::Backoff;
@@ -58,6 +58,8 @@ const BINDINGS_MAX: usize = 16;
 pub struct SchedulerConfig {
     /// The shared informers, which run on every master.
     pub informers: Arc<Informers>,
+    /// The group that the scheduling queue joins.
+    pub queues: QueueGroup,
     /// Creates a client whose writes are fenced with the lease's term.
     pub client: Arc<dyn Fn(HeldLease) -> Client + Send + Sync>,
     /// The leader lease, while this master holds it.
@@ -100,8 +102,11 @@ pub async fn run(config: SchedulerConfig) {
             Vec::new()
         });
     });
-    let client = config.client;
-    while_held(config.lease, move |held| lead(caches.clone(), slot.clone(), client(held), held)).await;
+    let (queues, client) = (config.queues, config.client);
+    while_held(config.lease, move |held| {
+        lead(caches.clone(), slot.clone(), queues.clone(), client(held), held)
+    })
+    .await;
 }
 
 impl Caches {
@@ -137,7 +142,7 @@ async fn populate<K: Kind>(
     }
 }
 
-async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
+async fn lead(caches: Caches, slot: Slot, queues: QueueGroup, client: Client, held: HeldLease) {
     let reached = |caches: &Caches| {
         let since = held.since_resource_version.max(1);
         caches.nodes.synced_version() >= since
@@ -151,6 +156,7 @@ async fn lead(caches: Caches, slot: Slot, client: Client, held: HeldLease) {
         tokio::time::sleep(CACHE_POLL).await;
     }
     let queue = Arc::new(Workqueue::<Queued>::by_priority(UNSCHEDULABLE_RETRY, |queued| queued.priority));
+    queue.join(&queues, |queued| &queued.key);
     let state = caches.follow(&slot, queue.clone()).await;
     // Write events asynchronously so that they do not delay scheduling.
     let (events, writer) = event_queue::channel(Recorder::new(client.clone(), NAME, ""));

@@ -7,7 +7,7 @@ use anyhow::Result;
 use apiserver::ApiServer;
 use auth::UserInfo;
 use clap::{Args, ValueEnum};
-use client::{HeldLease, Informers};
+use client::{HeldLease, Informers, QueueGroup};
 use cluster::networking::NODE_CIDR_PREFIX;
 use cluster::pki::x509::CertificateAuthority;
 use controllers::certificates::CertificateController;
@@ -78,8 +78,9 @@ impl AgentArgs {
     ) -> Result<()> {
         hollow_nodes::register(&Loopback::new(server), self.nodes).await?;
         let manager = UserInfo::new(auth::CONTROLLER_MANAGER, [auth::AUTHENTICATED]);
+        let queues = QueueGroup::default();
         let informers =
-            Arc::new(Informers::new(client::in_process::client(server.in_process(manager.clone()), None)));
+            Arc::new(queues.informers(client::in_process::client(server.in_process(manager.clone()), None)));
         let (sender, lease) = watch::channel(None);
         tasks.spawn(follow_terms(cluster.store.clone(), sender, informers.clone()));
 
@@ -88,11 +89,11 @@ impl AgentArgs {
             selected.push(Arc::new(HollowKubelet::new(&informers, self.nodes)));
         }
         if !selected.is_empty() {
-            tasks.spawn(controllers::run(selected, fenced(server, manager), lease.clone()));
+            tasks.spawn(controllers::run(selected, queues.clone(), fenced(server, manager), lease.clone()));
         }
         if self.nodes > 0 || self.controllers() == ControllerSet::All {
             let client = fenced(server, UserInfo::new(auth::SCHEDULER, [auth::AUTHENTICATED]));
-            tasks.spawn(scheduler::run(SchedulerConfig { informers, client, lease }));
+            tasks.spawn(scheduler::run(SchedulerConfig { informers, queues, client, lease }));
         }
         Ok(())
     }

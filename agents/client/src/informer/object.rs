@@ -75,7 +75,7 @@ impl ObjectKey {
         ObjectKey::from_metadata(object.meta())
     }
 
-    pub(super) fn from_metadata(meta: &ObjectMeta) -> ObjectKey {
+    pub(crate) fn from_metadata(meta: &ObjectMeta) -> ObjectKey {
         ObjectKey::new(meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
     }
 }

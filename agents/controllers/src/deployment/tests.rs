@@ -56,7 +56,9 @@ impl Cluster {
                 .iter()
                 .map(|set| Arc::new(serde_json::from_value(set.clone()).expect("valid ReplicaSet")))
                 .collect();
-            let planned = plan(&View { deployment: &deployment, sets, pods: Vec::new(), now: self.now });
+            let is_name_taken = &|name: &str| self.sets.iter().any(|set| set["metadata"]["name"] == name);
+            let planned =
+                plan(&View { deployment: &deployment, sets, is_name_taken, pods: Vec::new(), now: self.now });
             let settled = planned.actions.is_empty();
             planned.actions.into_iter().for_each(|action| self.apply(action));
             if !self.update_statuses() && settled {

@@ -17,6 +17,7 @@ use crate::framework::action::{Action, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
 use crate::framework::expectations::CacheRef;
+use crate::util::lookup;
 use crate::util::pod::{is_ready, is_terminating, node_name};
 
 /// The label that links a slice to its Service.
@@ -85,7 +86,8 @@ impl Controller for EndpointSliceController {
 
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(service) = self.services.get(key) else { return Plan::default() };
-        let mut slices = self.slices.list_in(&key.namespace);
+        let of_service = BTreeMap::from([(SERVICE_NAME.to_owned(), key.name.clone())]);
+        let mut slices = lookup::with_labels(&self.slices, &key.namespace, Some(&of_service));
         slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
         let pods = backends::selected(&service, &backends::candidates(&service, &self.pods));
         let zone = |node: &str| {

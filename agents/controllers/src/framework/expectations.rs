@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use client::informer::{DynamicInformer, Kind};
@@ -111,7 +112,12 @@ impl Pending {
 
 /// The unmet expectations of one controller, by key.
 #[derive(Default)]
-pub(super) struct Expectations(Mutex<BTreeMap<ObjectKey, Pending>>);
+pub(super) struct Expectations {
+    table: Mutex<BTreeMap<ObjectKey, Pending>>,
+    /// The size of the table after the last sweep. The next waits until it has doubled, because nothing can be swept
+    /// while a cache lags.
+    swept_size: AtomicUsize,
+}
 
 impl Expectations {
     /// Records what a successful action should cause in the cache that `cache_for` returns for its target.
@@ -124,22 +130,24 @@ impl Expectations {
     ) {
         let Some((target, expectation)) = expectation_for(action, response) else { return };
         let Some(CacheRef { cache, .. }) = cache_for(target) else { return };
-        let mut table = self.0.lock();
+        let mut table = self.table.lock();
         let empty = || Pending { expectations: Vec::new(), since: Instant::now() };
         table.entry(key.clone()).or_insert_with(empty).expectations.push((cache, expectation));
     }
 
-    /// Returns whether the caches reflect all writes made for `key`.
-    pub(super) fn are_satisfied(&self, key: &ObjectKey) -> bool {
-        let mut table = self.0.lock();
-        if table.len() > SWEEP_THRESHOLD {
+    /// Returns for how long the caches have lacked a write made for `key`, or `None` if they reflect all of them.
+    pub(super) fn unmet_for(&self, key: &ObjectKey) -> Option<Duration> {
+        let mut table = self.table.lock();
+        if table.len() > SWEEP_THRESHOLD.max(2 * self.swept_size.load(Ordering::Relaxed)) {
             table.retain(|_, pending| !pending.is_satisfied());
+            self.swept_size.store(table.len(), Ordering::Relaxed);
         }
-        let is_satisfied = table.get(key).is_none_or(Pending::is_satisfied);
-        if is_satisfied {
-            table.remove(key);
+        let pending = table.get(key)?;
+        if !pending.is_satisfied() {
+            return Some(pending.since.elapsed());
         }
-        is_satisfied
+        table.remove(key);
+        None
     }
 }
 
@@ -195,7 +203,7 @@ mod tests {
         let response = Response::Object(json!({"metadata": {"resourceVersion": "7"}}));
         let (expectations, key) = (Expectations::default(), ObjectKey::default());
         expectations.record(&key, action, &response, &|target| pods.holds(target).then(|| pods.clone()));
-        expectations.are_satisfied(&key)
+        expectations.unmet_for(&key).is_none()
     }
 
     fn create(api_version: &'static str, plural: &'static str) -> Action {

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::kube::Client;
-use client::{HeldLease, ObjectKey, Recorder, catch_panic, quarantine, while_held};
-use component_base::env;
+use client::retry_budget::is_refusal;
+use client::{HeldLease, ObjectKey, QueueGroup, Recorder, catch_panic, quarantine, while_held};
+use component_base::{Backoff, env};
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -20,8 +21,12 @@ use super::expectations::{CacheRef, Expectations};
 /// The number of keys that each controller syncs concurrently.
 const WORKERS: usize = 4;
 const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The delay after a conflict. An immediate retry would read the same stale cache.
-const CONFLICT_DELAY: Duration = Duration::from_millis(20);
+/// The delays while a cache is stale. They grow, because thousands of keys that poll would take the CPU time that the
+/// cache needs to catch up.
+const STALE_CACHE: Backoff = Backoff::new(CACHE_POLL_INTERVAL, Duration::from_secs(1));
+/// The delays while the API server is overloaded or the store is full. No event announces the end of that, so the longest
+/// is short.
+const REFUSED: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 /// The longest requeue delay. Delays come from specs, and the largest would overflow the clock.
 const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -34,6 +39,7 @@ pub type FencedClient = Arc<dyn Fn(HeldLease) -> Client + Send + Sync>;
 /// masters. The caller remains responsible for stopping the informers.
 pub async fn run(
     controllers: Vec<Arc<dyn Controller>>,
+    queues: QueueGroup,
     client: FencedClient,
     lease: watch::Receiver<Option<HeldLease>>,
 ) {
@@ -43,6 +49,7 @@ pub async fn run(
         let (controller, client) = (controller.clone(), client.clone());
         let queue = Queue::default();
         queue.close();
+        queue.join(&queues, |key| key);
         scrape_hooks.push(queue.report_metrics(controller.queue_name()));
         controller.watch(&queue);
         tasks.spawn(while_held(lease.clone(), move |held| {
@@ -110,8 +117,8 @@ impl Term {
     }
 
     async fn sync(&self, key: &ObjectKey) {
-        if !self.expectations.are_satisfied(key) {
-            self.queue.add_after(key.clone(), CACHE_POLL_INTERVAL);
+        if let Some(waited) = self.expectations.unmet_for(key) {
+            self.queue.add_after(key.clone(), (waited / 2).clamp(CACHE_POLL_INTERVAL, STALE_CACHE.max()));
             return;
         }
         let now = env::now();
@@ -149,9 +156,16 @@ impl Term {
         match error {
             ActionError::Conflict { .. } | ActionError::Present { .. } | ActionError::Fenced => {
                 tracing::debug!(controller, %key, %error, "plan is outdated; requeuing");
-                self.queue.add_after(key.clone(), CONFLICT_DELAY);
+                self.queue.retry_with(key.clone(), STALE_CACHE);
             }
             ActionError::Exists { .. } => self.queue.retry(key.clone()),
+            ActionError::Failed { code, .. } if is_refusal(*code) => {
+                self.queue.retry_with(key.clone(), REFUSED);
+                // A full store refuses the writes of all keys for as long as it is full.
+                if self.queue.failures(key).is_power_of_two() {
+                    tracing::warn!(controller, %key, %error, "sync refused; retrying");
+                }
+            }
             ActionError::Failed { .. } => {
                 tracing::warn!(controller, %key, %error, "sync failed; retrying");
                 self.queue.retry(key.clone());

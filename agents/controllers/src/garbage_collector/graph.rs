@@ -132,6 +132,11 @@ impl Graph {
         owners.filter_map(|owner| self.owner_kind(owner)).chain([node.kind]).collect()
     }
 
+    /// Returns the namespace of an object, which is empty if it is cluster-scoped or unknown.
+    pub fn namespace_of(&self, uid: &str) -> &str {
+        self.nodes.get(uid).map_or("", |node| &node.namespace)
+    }
+
     /// Returns whether an object is terminating with the `orphan` or `foregroundDeletion` finalizer.
     pub fn is_finalizing(&self, uid: &str) -> bool {
         self.nodes.get(uid).is_some_and(|node| node.is_orphaning() || node.waits_for_dependents())

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Result, bail};
 use client::kube::Client;
 use client::metrics::{self, Gauge, Metric};
-use client::{HeldLease, Informers, quarantine};
+use client::{HeldLease, Informers, QueueGroup, quarantine};
 use cluster::components::{CloudProvider, Component};
 use cluster::networking::NODE_CIDR_PREFIX;
 use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
@@ -37,6 +37,18 @@ static IS_LEADER: Metric<Gauge, 1> = Metric::new(
     "leader_election_master_status",
     "1 on the holder of the leader lease.",
     ["name"],
+    Gauge::default,
+);
+static BACKLOG_ITEMS: Metric<Gauge, 0> = Metric::new(
+    "xebec_controller_backlog_items",
+    "Objects that wait for the scheduler or a controller, while those are behind.",
+    [],
+    Gauge::default,
+);
+static BACKLOG_AGE: Metric<Gauge, 0> = Metric::new(
+    "xebec_controller_backlog_oldest_seconds",
+    "The longest wait for the scheduler or a controller, while those are behind.",
+    [],
     Gauge::default,
 );
 
@@ -81,8 +93,9 @@ async fn run_components(settings: Settings, ca: CertKeyPair, socket: Stream) -> 
     let (names_sender, names) = watch::channel(Vec::new());
     let (ready_sender, ready) = watch::channel(Default::default());
 
+    let queues = QueueGroup::default();
     // Reads need no fence, and all agents share one set of informers.
-    let informers = Arc::new(Informers::new(api_client(&master, protocol::CONTROLLER_MANAGER, None)));
+    let informers = Arc::new(queues.informers(api_client(&master, protocol::CONTROLLER_MANAGER, None)));
     tasks.spawn(activate_informers(informers.clone(), lease.clone()));
     let fenced = |component: &'static str| {
         let master = master.clone();
@@ -93,6 +106,7 @@ async fn run_components(settings: Settings, ca: CertKeyPair, socket: Stream) -> 
     if has_scheduler {
         tasks.spawn(scheduler::run(scheduler::SchedulerConfig {
             informers: informers.clone(),
+            queues: queues.clone(),
             client: fenced(protocol::SCHEDULER),
             lease: lease.clone(),
         }));
@@ -124,7 +138,7 @@ async fn run_components(settings: Settings, ca: CertKeyPair, socket: Stream) -> 
             as Arc<dyn Provider>
     });
     all.extend(controllers::cloud::controllers(&informers, provider));
-    tasks.spawn(controllers::run(all, fenced(protocol::CONTROLLER_MANAGER), lease));
+    tasks.spawn(controllers::run(all, queues.clone(), fenced(protocol::CONTROLLER_MANAGER), lease));
 
     let (scrapes_sender, scrapes) = watch::channel(0);
     let apply = |view: View| {
@@ -138,7 +152,7 @@ async fn run_components(settings: Settings, ca: CertKeyPair, socket: Stream) -> 
         publish(&lease_sender, view.lease);
     };
     tokio::select! {
-        Err(error) = send_heartbeats(master.clone(), informers.health(), apply) => Err(error.context("lost the master")),
+        Err(error) = send_heartbeats(master.clone(), informers.health(), &queues, apply) => Err(error.context("lost the master")),
         Err(error) = report_metrics(master.clone(), scrapes) => Err(error.context("lost the master")),
         ended = tasks.join_next() => bail!("a task of the controller process ended: {ended:?}"),
     }
@@ -155,11 +169,16 @@ fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 async fn send_heartbeats(
     master: transport::Client,
     informers: &Health,
+    queues: &QueueGroup,
     apply: impl Fn(View),
 ) -> Result<Infallible> {
     let mut seen = View::default();
     loop {
-        let body = serde_json::to_vec(&Heartbeat { seen, informer_failure: first_failure(informers) })?;
+        let backlog = queues.backlog();
+        BACKLOG_ITEMS.with([]).set(backlog.as_ref().map_or(0.0, |backlog| backlog.items as f64));
+        BACKLOG_AGE.with([]).set(backlog.as_ref().map_or(0.0, |backlog| backlog.oldest_seconds as f64));
+        let body =
+            serde_json::to_vec(&Heartbeat { seen, backlog, informer_failure: first_failure(informers) })?;
         seen = serde_json::from_slice(&post(&master, protocol::SUPERVISOR, body).await?)?;
         apply(seen.clone());
     }

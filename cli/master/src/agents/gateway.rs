@@ -7,6 +7,7 @@ use apiserver::{ApiServer, InProcess};
 use auth::UserInfo;
 use bytes::Bytes;
 use component_base::Task;
+use endpoints::pressure::Backlog;
 use http::header::HOST;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
@@ -28,6 +29,7 @@ pub(super) struct Gateway {
     controller_manager: InProcess,
     view: watch::Receiver<View>,
     metrics: watch::Sender<String>,
+    backlog: watch::Sender<Option<Backlog>>,
     has_heartbeat: AtomicBool,
     /// The health of the process's informers.
     informers: Task,
@@ -50,6 +52,7 @@ impl Gateway {
             view,
             metrics,
             informers,
+            backlog: server.controller_backlog(),
             has_heartbeat: AtomicBool::new(false),
         })
     }
@@ -101,7 +104,8 @@ impl Gateway {
 
     async fn heartbeat(&self, request: Request<Incoming>) -> Result<Body, BoxError> {
         self.has_heartbeat.store(true, Ordering::Relaxed);
-        let Heartbeat { seen, informer_failure } = serde_json::from_slice(&read(request).await?)?;
+        let Heartbeat { seen, backlog, informer_failure } = serde_json::from_slice(&read(request).await?)?;
+        self.backlog.send_replace(backlog);
         match informer_failure {
             Some(reason) => self.informers.fail(&reason),
             None => self.informers.succeed(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use client::HeldLease;
 use client::quarantine::Suspect;
 use cluster::bootstrap::master_config::MasterConfig;
+use endpoints::pressure::Backlog;
 use serde::{Deserialize, Serialize};
 
 /// The `Host` of API requests by the scheduler.
@@ -55,6 +56,8 @@ pub(super) struct View {
 pub(super) struct Heartbeat {
     /// The last view received.
     pub(super) seen: View,
+    /// The work that waits, if the scheduler or a controller is behind.
+    pub(super) backlog: Option<Backlog>,
     /// Why informers cannot list or watch, if any cannot.
     pub(super) informer_failure: Option<String>,
 }
