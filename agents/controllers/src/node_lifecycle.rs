@@ -1,5 +1,8 @@
 //! Node lifecycle controller: monitors node heartbeats, taints nodes by condition, and marks the pods of
 //! unreachable nodes as not ready. The upstream counterpart is `pkg/controller/nodelifecycle`.
+//!
+//! The cache of Leases lags when the master is overloaded. A node that seems silent is therefore marked only after its
+//! Lease has been read from the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -16,7 +19,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::{Action, ActionError, Response, Target};
 use crate::framework::controller::{Controller, Plan, Queue};
 use crate::framework::expectations::CacheRef;
 use crate::util::lookup;
@@ -38,14 +41,39 @@ pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const NO_SCHEDULE: &str = "NoSchedule";
 const NO_EXECUTE: &str = "NoExecute";
 
+/// The last heartbeat of a node. A local monotonic clock makes its times independent of clock skew and wall-clock changes.
+struct Heartbeat {
+    observed_at: Instant,
+    /// The newest resourceVersion of the node's Lease that has been observed.
+    lease_version: u64,
+    /// When the last read of the Lease was planned.
+    read_at: Instant,
+    /// The time up to which a read has shown that there was no further renewal.
+    silent_until: Instant,
+}
+
+impl Heartbeat {
+    fn now() -> Heartbeat {
+        let now = heartbeat_clock();
+        Heartbeat { observed_at: now, lease_version: 0, read_at: now, silent_until: now }
+    }
+
+    /// Counts each renewal once, although both a read and the cache may report it.
+    fn observe_lease(&mut self, resource_version: Option<&str>) {
+        let version = resource_version.and_then(|version| version.parse().ok()).unwrap_or(0);
+        if version > self.lease_version {
+            self.lease_version = version;
+            self.observed_at = heartbeat_clock();
+        }
+    }
+}
+
 /// The node lifecycle controller.
 pub struct NodeLifecycleController {
     nodes: Informer<Node>,
     leases: Informer<Lease>,
     pods: Informer<Pod>,
-    /// When each node's last heartbeat was observed. A local monotonic clock makes this independent of clock
-    /// skew and wall-clock changes.
-    last_heartbeat: Arc<Mutex<BTreeMap<String, Instant>>>,
+    last_heartbeat: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
     zones: Arc<Mutex<Zones>>,
     grace: Duration,
 }
@@ -83,7 +111,8 @@ impl Controller for NodeLifecycleController {
             let Some(lease) = &change.new else { return };
             if lease.metadata.namespace.as_deref() == Some(LEASE_NAMESPACE) {
                 let name = lease.metadata.name.clone().unwrap_or_default();
-                last_heartbeat.lock().insert(name, heartbeat_clock());
+                let version = lease.metadata.resource_version.as_deref();
+                last_heartbeat.lock().entry(name).or_insert_with(Heartbeat::now).observe_lease(version);
             }
         });
         let (queue, last_heartbeat, zones) = (queue.clone(), self.last_heartbeat.clone(), self.zones.clone());
@@ -95,7 +124,8 @@ impl Controller for NodeLifecycleController {
             if change.new.is_none() {
                 last_heartbeat.remove(&key.name);
             } else if ready_heartbeat(change.old.as_deref()) != ready_heartbeat(change.new.as_deref()) {
-                last_heartbeat.insert(key.name.clone(), heartbeat_clock());
+                last_heartbeat.entry(key.name.clone()).or_insert_with(Heartbeat::now).observed_at =
+                    heartbeat_clock();
             }
             drop(last_heartbeat);
             queue.add(key);
@@ -109,22 +139,53 @@ impl Controller for NodeLifecycleController {
     fn reset(&self) {
         // After a leader change, give every node a full grace period.
         let now = heartbeat_clock();
-        self.last_heartbeat.lock().values_mut().for_each(|at| *at = now);
+        self.last_heartbeat.lock().values_mut().for_each(|heartbeat| heartbeat.observed_at = now);
     }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         let Some(node) = self.nodes.get(key) else { return Plan::default() };
-        let since_heartbeat = {
-            let mut last_heartbeat = self.last_heartbeat.lock();
-            let last = *last_heartbeat.entry(key.name.clone()).or_insert_with(heartbeat_clock);
-            heartbeat_clock().saturating_duration_since(last)
-        };
+        let mut last_heartbeat = self.last_heartbeat.lock();
+        let heartbeat = last_heartbeat.entry(key.name.clone()).or_insert_with(Heartbeat::now);
+        let since_heartbeat = heartbeat.silent_until - heartbeat.observed_at;
+        let seems_lost = is_newly_lost(&node, heartbeat_clock() - heartbeat.observed_at, self.grace);
+        if seems_lost && !is_newly_lost(&node, since_heartbeat, self.grace) {
+            heartbeat.read_at = heartbeat_clock();
+            let target = Target::new("coordination.k8s.io/v1", "leases", LEASE_NAMESPACE, &key.name);
+            return Plan { actions: vec![Action::Get { target }], requeue_after: Some(Duration::ZERO) };
+        }
+        drop(last_heartbeat);
         let is_unknown = ready_status(&node) == "Unknown";
         let mut pods = if is_unknown { lookup::pods_on_node(&self.pods, &key.name) } else { Vec::new() };
         pods.retain(|pod| node_name(pod) == key.name);
         let may_evict = self.zones.lock().may_evict(&node);
         let actions = plan(&View { node: &node, since_heartbeat, pods, may_evict, grace: self.grace, now });
         Plan { actions, requeue_after: Some(MONITOR_PERIOD) }
+    }
+
+    fn on_result(
+        &self,
+        key: &ObjectKey,
+        action: &Action,
+        result: Result<&Response, &ActionError>,
+    ) -> Option<Action> {
+        if let (Action::Get { .. }, Ok(response)) = (action, result)
+            && let Some(heartbeat) = self.last_heartbeat.lock().get_mut(&key.name)
+        {
+            heartbeat.silent_until = heartbeat.read_at;
+            if let Response::Object(lease) = response {
+                heartbeat.observe_lease(lease["metadata"]["resourceVersion"].as_str());
+            }
+        }
+        None
+    }
+}
+
+/// Returns whether a node that has sent no heartbeat for `silence` has yet to be marked `Unknown`.
+fn is_newly_lost(node: &Node, silence: Duration, grace: Duration) -> bool {
+    match ready_status(node) {
+        "Unknown" => false,
+        "" => silence > STARTUP_GRACE,
+        _ => silence > grace,
     }
 }
 
@@ -215,7 +276,7 @@ fn evicting_taint(node: &Node) -> Option<&Taint> {
 pub struct View<'a> {
     /// The node.
     pub node: &'a Node,
-    /// The time since the last heartbeat.
+    /// The time for which the node is known to have sent no heartbeat.
     pub since_heartbeat: Duration,
     /// The pods bound to it.
     pub pods: Vec<Arc<Pod>>,
@@ -230,9 +291,7 @@ pub struct View<'a> {
 /// Returns the actions that sync a node: its conditions first, then its taints and its pods' readiness.
 pub fn plan(view: &View<'_>) -> Vec<Action> {
     let node = view.node;
-    let has_posted = !ready_status(node).is_empty();
-    let grace = if has_posted { view.grace } else { STARTUP_GRACE };
-    if view.since_heartbeat > grace && ready_status(node) != "Unknown" {
+    if is_newly_lost(node, view.since_heartbeat, view.grace) {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         return vec![
             mark_unknown(node, view.now),

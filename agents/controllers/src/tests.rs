@@ -1,11 +1,11 @@
-//! Tests of the controllers that follow API discovery, run on virtual time against a fake API server.
+//! Tests of the controllers that follow API discovery or read past their caches, run on virtual time against a fake API server.
 
 mod fake_api_server;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{HeldLease, Informers};
+use client::{HeldLease, Informers, QueueGroup};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -14,11 +14,14 @@ use crate::framework::resource_monitors::ResourceMonitors;
 use crate::framework::runner::run;
 use crate::garbage_collector::GarbageCollector;
 use crate::namespace::NamespaceController;
+use crate::node_lifecycle::{GRACE, NodeLifecycleController};
 use crate::resource_quota::ResourceQuotaController;
 use fake_api_server::{FakeApiServer, Kind};
 
 const NAMESPACE: Kind = ("", "Namespace");
 const POD: Kind = ("", "Pod");
+const NODE: Kind = ("", "Node");
+const LEASE: Kind = ("coordination.k8s.io", "Lease");
 const QUOTA: Kind = ("", "ResourceQuota");
 const CONFIG_MAP: Kind = ("", "ConfigMap");
 const EVENT: Kind = ("", "Event");
@@ -46,10 +49,11 @@ async fn start(kinds: &[Kind], revision: u64) -> (FakeApiServer, watch::Sender<O
     let controllers: Vec<Arc<dyn Controller>> = vec![
         Arc::new(NamespaceController::new(&informers)),
         Arc::new(ResourceQuotaController::new(&informers, monitors.clone())),
+        Arc::new(NodeLifecycleController::new(&informers, GRACE)),
         Arc::new(GarbageCollector::new(monitors)),
     ];
     let (sender, lease) = watch::channel(Some(HeldLease { term: 1, since_resource_version: revision }));
-    tokio::spawn(run(controllers, Arc::new(move |_| client.clone()), lease));
+    tokio::spawn(run(controllers, QueueGroup::default(), Arc::new(move |_| client.clone()), lease));
     advance(1).await;
     (server, sender)
 }
@@ -66,6 +70,28 @@ fn orphaning() -> Value {
 fn assert_orphaned(server: &FakeApiServer, kind: Kind, name: &str) {
     let object = server.get(kind, name).expect("dependent must not be deleted");
     assert_eq!(object["metadata"]["ownerReferences"], json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_silent_nodes_are_marked_while_the_cache_of_leases_lags() {
+    let (server, _lease) = start(&[], 1).await;
+    let nodes = ["healthy", "lost", "without-lease"];
+    for node in nodes {
+        server.create(NODE, node, json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+    }
+    let renew = |node| server.create(LEASE, node, json!({"metadata": {"namespace": "kube-node-lease"}}));
+    let ready = |node| server.get(NODE, node).expect("a node")["status"]["conditions"][0]["status"].clone();
+    renew("lost");
+    advance(1).await;
+    server.state().lagging.insert(LEASE);
+    for second in (8..200).step_by(8) {
+        renew("healthy");
+        advance(8).await;
+        let silent = if second < GRACE.as_secs() { "True" } else { "Unknown" };
+        assert_eq!(nodes.map(ready), ["True", silent, silent], "after {second} s");
+    }
+    advance(2 * GRACE.as_secs() + 10).await;
+    assert_eq!(ready("healthy"), "Unknown", "a node that fails during the lag is noticed too");
 }
 
 #[tokio::test(start_paused = true)]

@@ -159,6 +159,11 @@ pub enum Action {
         /// The URL path.
         path: String,
     },
+    /// Fetches the current state of an object whose cache may lag. Responds with [`Response::Empty`] if it does not exist.
+    Get {
+        /// The object.
+        target: Target,
+    },
     /// Counts uncached objects for the next plan. Responds with [`Response::Count`] or
     /// [`Response::ReadFailed`].
     Count {

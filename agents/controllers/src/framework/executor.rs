@@ -88,6 +88,7 @@ impl Executor<'_> {
                 Ok(object) => Response::Object(object),
                 Err(error) => Response::ReadFailed(error.to_string()),
             }),
+            Action::Get { target } => self.get(target).await,
             Action::Count { resource, namespace } => {
                 let count = object_count::count(client, resource, namespace).await;
                 Ok(count.map_or_else(|error| Response::ReadFailed(error.to_string()), Response::Count))
@@ -124,12 +125,18 @@ impl Executor<'_> {
     }
 
     async fn verify_absent(&self, target: &Target, uid: &str) -> Result<Response, ActionError> {
+        match self.get(target).await? {
+            Response::Object(object) if uid.is_empty() || object["metadata"]["uid"] == *uid => {
+                Err(ActionError::Present { request: format!("GET {}", target.path()) })
+            }
+            _ => Ok(Response::Empty),
+        }
+    }
+
+    async fn get(&self, target: &Target) -> Result<Response, ActionError> {
         let path = target.path();
         match request::get(self.client, &path).await {
-            Ok(object) if uid.is_empty() || object["metadata"]["uid"] == *uid => {
-                Err(ActionError::Present { request: format!("GET {path}") })
-            }
-            Ok(_) => Ok(Response::Empty),
+            Ok(object) => Ok(Response::Object(object)),
             // An unserved resource also yields 404. Only a status that names the object proves its absence.
             Err(RequestError::Status { code: 404, reason, names_object: true, .. })
                 if reason == "NotFound" =>

@@ -1,4 +1,4 @@
-//! An in-memory API server whose set of resources can change at run time. All objects live in namespace `ns`.
+//! An in-memory API server whose set of resources can change at run time. The default namespace is `ns`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -28,6 +28,8 @@ pub(super) struct State {
     pub(super) stale_groups: BTreeSet<&'static str>,
     /// The resources for which every request fails.
     pub(super) broken: BTreeSet<Kind>,
+    /// The resources whose watches deliver nothing.
+    pub(super) lagging: BTreeSet<Kind>,
     revision: u64,
     /// Keyed by collection and name.
     objects: BTreeMap<(String, String), Value>,
@@ -144,7 +146,7 @@ impl FakeApiServer {
     pub(super) fn create(&self, kind: Kind, name: &str, mut object: Value) {
         object["metadata"]["name"] = json!(name);
         object["metadata"]["uid"] = json!(name);
-        if kind != ("", "Namespace") {
+        if !matches!(kind, ("", "Namespace" | "Node")) && object["metadata"]["namespace"].is_null() {
             object["metadata"]["namespace"] = json!("ns");
         }
         self.state().write(&collection(kind), object);
@@ -213,7 +215,8 @@ impl FakeApiServer {
         let next = |(server, collection, from, token): (FakeApiServer, String, u64, Arc<()>)| async move {
             loop {
                 let event = server.state().events.iter().find(|(revision, ..)| *revision > from).cloned();
-                if let Some((revision, of, event)) = event {
+                let lags = server.state().lagging.iter().any(|kind| self::collection(*kind) == collection);
+                if !lags && let Some((revision, of, event)) = event {
                     let metadata = json!({"resourceVersion": revision.to_string()});
                     let bookmark = json!({"type": "BOOKMARK", "object": {"metadata": metadata}});
                     let line = frame(if of == collection { &event } else { &bookmark });
