@@ -13,6 +13,7 @@ pub(crate) mod delegation;
 mod exec;
 mod exec_process;
 mod exposition;
+mod frames;
 pub(crate) mod listener;
 mod logs;
 mod metrics;

@@ -20,6 +20,8 @@ use crate::pod::env::expand_all;
 
 /// Limit on the response body that is read and on the command output that is reported.
 const BODY_BYTES_MAX: usize = 10 * 1024;
+/// What a container may send to a gRPC probe before that reads it: the default of HTTP/2.
+const GRPC_WINDOW_BYTES: u32 = 65_535;
 /// Limit on what variables add to a probe command, which is kept while its container runs.
 const EXPANSION_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of HTTP redirects, as upstream.
@@ -294,8 +296,8 @@ async fn get(
 /// which matches prost's encoding of a bare `String` and `u32`.
 async fn health(address: &str, service: &str) -> Result<(), BoxError> {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"))?;
-    let channel = endpoint.connect().await?;
-    let mut client = tonic::client::Grpc::new(channel);
+    let channel = endpoint.initial_connection_window_size(GRPC_WINDOW_BYTES).connect().await?;
+    let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(BODY_BYTES_MAX);
     client.ready().await?;
     let codec = tonic_prost::ProstCodec::<String, u32>::default();
     let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");

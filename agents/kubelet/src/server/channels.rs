@@ -5,21 +5,18 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use futures::stream::{SplitSink, SplitStream};
-use futures::{SinkExt, StreamExt};
+use futures::StreamExt;
 use http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::Data;
 
+use crate::server::frames::{self, Pieces, Writer};
 use crate::server::response::{Body, HttpError};
 
 pub(crate) const STDIN: u8 = 0;
@@ -36,10 +33,8 @@ pub(crate) const V4_BASE64: &str = "v4.base64.channel.k8s.io";
 const OLDEST: [&str; 2] = ["channel.k8s.io", "base64.channel.k8s.io"];
 /// Subprotocols for a single byte stream without channels.
 pub(crate) const PLAIN: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];
-/// Size limit of a client message, well above anything that kubectl sends.
-const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-
-pub(crate) type Socket = WebSocketStream<TokioIo<Upgraded>>;
+/// Size of the channel number with which a message begins.
+pub(super) const CHANNEL_BYTES: usize = 1;
 
 /// How a subprotocol carries a channel's data in a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,13 +49,19 @@ impl Framing {
         if protocol.contains("base64.") { Framing::Base64 } else { Framing::Binary }
     }
 
-    pub(crate) fn encode(self, channel: Option<u8>, data: &[u8]) -> Message {
+    /// Sends one message. Returns false if the client has disconnected.
+    pub(super) async fn send(self, to: &Writer, channel: Option<u8>, data: &[u8]) -> bool {
+        let (kind, message) = self.encode(channel, data);
+        to.send(kind, message).await
+    }
+
+    fn encode(self, channel: Option<u8>, data: &[u8]) -> (Data, Bytes) {
         if self == Framing::Binary {
-            return Message::Binary([channel.as_slice(), data].concat().into());
+            return (Data::Binary, [channel.as_slice(), data].concat().into());
         }
         let mut text = String::from_iter(channel.map(|channel| char::from(b'0'.wrapping_add(channel))));
         BASE64_STANDARD.encode_string(data, &mut text);
-        Message::Text(text.into())
+        (Data::Text, text.into())
     }
 
     /// Returns a message in binary framing, or `None` if it is malformed.
@@ -90,12 +91,12 @@ pub(crate) struct Upgrading {
 
 /// The sending half of a session.
 pub(crate) struct Sender {
-    socket: SplitSink<Socket, Message>,
+    socket: Writer,
     protocol: &'static str,
 }
 
 /// The receiving half of a session.
-pub(crate) struct Receiver(SplitStream<Socket>, Framing);
+pub(crate) struct Receiver(Pieces, Framing);
 
 /// Returns whether the request asks to upgrade to `protocol`.
 pub(crate) fn wants(request: &Request<Incoming>, protocol: &str) -> bool {
@@ -161,22 +162,20 @@ impl Upgrading {
 
     pub(crate) async fn done(self) -> Result<(Sender, Receiver), hyper::Error> {
         let protocol = self.protocol;
-        let (socket, receiver) = self.socket().await?.split();
+        let (socket, receiver) = self.socket(CHANNEL_BYTES).await?;
         Ok((Sender { socket, protocol }, Receiver(receiver, Framing::of(protocol))))
     }
 
-    /// Completes the upgrade and returns the raw WebSocket.
-    pub(crate) async fn socket(self) -> Result<Socket, hyper::Error> {
-        let stream = TokioIo::new(self.upgrade.await?);
-        let config = WebSocketConfig::default().max_message_size(Some(MESSAGE_BYTES_MAX));
-        Ok(WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await)
+    /// Completes the upgrade and returns the raw WebSocket. See [`frames::open`].
+    pub(super) async fn socket(self, prefix_bytes: usize) -> Result<(Writer, Pieces), hyper::Error> {
+        Ok(frames::open(Box::new(TokioIo::new(self.upgrade.await?)), prefix_bytes))
     }
 }
 
 impl Sender {
     /// Sends data on a channel. Returns false if the client has disconnected.
     pub(crate) async fn send(&mut self, channel: u8, data: &[u8]) -> bool {
-        self.socket.send(Framing::of(self.protocol).encode(Some(channel), data)).await.is_ok()
+        Framing::of(self.protocol).send(&self.socket, Some(channel), data).await
     }
 
     /// Sends the final status and closes the connection.
@@ -191,13 +190,11 @@ impl Sender {
 
     /// Sends data without a channel prefix. Returns false if the client has disconnected.
     pub(crate) async fn send_plain(&mut self, data: Bytes) -> bool {
-        self.socket.send(Framing::of(self.protocol).encode(None, &data)).await.is_ok()
+        Framing::of(self.protocol).send(&self.socket, None, &data).await
     }
 
-    pub(crate) async fn close(mut self) {
-        // kubectl treats a close frame without a code as abnormal. The client may have disconnected already.
-        let normally = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
-        let _ = self.socket.send(Message::Close(Some(normally))).await;
+    pub(crate) async fn close(self) {
+        self.socket.close().await;
     }
 }
 
@@ -214,12 +211,7 @@ impl Receiver {
     /// Returns the next recognized message, or `None` if the client has disconnected.
     pub(crate) async fn next(&mut self) -> Option<Received> {
         loop {
-            let data = match self.0.next().await? {
-                Ok(Message::Binary(data)) => data,
-                Ok(Message::Text(text)) => Bytes::copy_from_slice(text.as_bytes()),
-                Ok(Message::Close(_)) | Err(_) => return None,
-                Ok(_) => continue,
-            };
+            let data = self.0.next().await?;
             if let Some(received) = parse(&self.1.decode(data)?) {
                 return Some(received);
             }
@@ -286,8 +278,8 @@ mod tests {
     #[test]
     fn base64_framing_uses_text_messages() {
         let framing = Framing::of(V4_BASE64);
-        assert_eq!(framing.encode(Some(STDOUT), b"hi"), Message::text("1aGk="));
-        assert_eq!(Framing::of(PLAIN[1]).encode(None, b"hi"), Message::text("aGk="));
+        assert_eq!(framing.encode(Some(STDOUT), b"hi"), (Data::Text, "1aGk=".into()));
+        assert_eq!(Framing::of(PLAIN[1]).encode(None, b"hi"), (Data::Text, "aGk=".into()));
         assert_eq!(framing.decode("0aGk=".into()), Some("\0hi".into()));
         assert_eq!(framing.decode("0!".into()), None);
     }

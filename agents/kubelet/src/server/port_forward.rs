@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::k8s_openapi::api::core::v1::Pod;
-use futures::stream::{SplitSink, SplitStream};
-use futures::{SinkExt, StreamExt};
+use futures::StreamExt;
 use http::{HeaderValue, Request, Response};
 use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
@@ -25,30 +24,31 @@ use network::Namespace;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
-use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::Data;
 
-use crate::server::channels::{self, Framing, Socket, Upgrading};
+use crate::server::channels::{self, CHANNEL_BYTES, Framing, Upgrading};
+use crate::server::frames::{PIECE_BYTES, Pieces, Writer};
 use crate::server::query::Query;
 use crate::server::response::{Body, HttpError};
 use crate::server::spdy::{self, Decoder, Encoder, Frame};
 use crate::server::state::{Server, observed};
+use crate::server::stream_limit::StreamSlot;
 
 /// Protocol names for direct and for WebSocket-tunneled SPDY.
 const PROTOCOL: &str = "portforward.k8s.io";
 const TUNNELED: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET_PROTOCOLS: [&str; 4] = [TUNNELED, channels::V4, channels::V4_BASE64, ""];
 const UPGRADE_TO: &str = "SPDY/3.1";
-/// Maximum number of concurrent forwarded connections per client. Further streams are refused.
-const FORWARDS_MAX: usize = 512;
+/// Size limit of a `requestID`. Clients send a counter.
+const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Maximum wait for the second stream of a pair, as upstream.
 const PAIR_WAIT: Duration = Duration::from_secs(30);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-const CHUNK_BYTES: usize = 32 * 1024;
 /// Number of chunks buffered for the client and for each connection. A full buffer applies backpressure.
-const CHUNKS_MAX: usize = 8;
+const CHUNKS_MAX: usize = 2;
 
 pub(crate) async fn handle(
     server: &Arc<Server>,
@@ -72,12 +72,14 @@ pub(crate) async fn handle(
     } else {
         let (response, upgrading) = channels::accept(request, &WEBSOCKET_PROTOCOLS)?;
         if upgrading.protocol() != TUNNELED {
-            server.spawn_stream(slot, run_plain(upgrading, websocket::ports(query)?, target));
+            let ports = websocket::ports(query)?;
+            let forwards = slot.forwards(ports.len())?;
+            server.spawn_stream(slot, run_plain(upgrading, ports, target, forwards));
             return Ok(response);
         }
         (response, Transport::WebSocket(upgrading))
     };
-    server.spawn_stream(slot, run(transport, target));
+    server.spawn_stream(slot.clone(), run(transport, target, slot));
     Ok(response)
 }
 
@@ -89,13 +91,13 @@ enum Transport {
 
 /// The reading half of the transport.
 enum Source {
-    WebSocket(SplitStream<Socket>),
+    WebSocket(Pieces),
     Spdy(ReadHalf<TokioIo<Upgraded>>),
 }
 
 /// The writing half of the transport.
 enum Sink {
-    WebSocket(SplitSink<Socket, Message>),
+    WebSocket(Writer),
     Spdy(WriteHalf<TokioIo<Upgraded>>),
 }
 
@@ -103,7 +105,7 @@ impl Transport {
     async fn open(self) -> Result<(Source, Sink), hyper::Error> {
         match self {
             Transport::WebSocket(upgrading) => {
-                let (sink, source) = upgrading.socket().await?.split();
+                let (sink, source) = upgrading.socket(0).await?;
                 Ok((Source::WebSocket(source), Sink::WebSocket(sink)))
             }
             Transport::Spdy(upgrade) => {
@@ -118,15 +120,9 @@ impl Source {
     /// Returns the next bytes, or `None` if the client has disconnected.
     async fn next(&mut self) -> Option<Bytes> {
         match self {
-            Source::WebSocket(socket) => loop {
-                match socket.next().await? {
-                    Ok(Message::Binary(data)) => return Some(data),
-                    Ok(Message::Close(_)) | Err(_) => return None,
-                    Ok(_) => {}
-                }
-            },
+            Source::WebSocket(pieces) => pieces.next().await,
             Source::Spdy(stream) => {
-                let mut buffer = vec![0; CHUNK_BYTES];
+                let mut buffer = vec![0; PIECE_BYTES];
                 let count = stream.read(&mut buffer).await.ok().filter(|count| *count > 0)?;
                 buffer.truncate(count);
                 Some(buffer.into())
@@ -138,7 +134,7 @@ impl Source {
 impl Sink {
     async fn send(&mut self, bytes: Bytes) -> bool {
         match self {
-            Sink::WebSocket(socket) => socket.send(Message::Binary(bytes)).await.is_ok(),
+            Sink::WebSocket(socket) => socket.send(Data::Binary, bytes).await,
             Sink::Spdy(stream) => stream.write_all(&bytes).await.is_ok() && stream.flush().await.is_ok(),
         }
     }
@@ -151,9 +147,14 @@ struct Target {
     namespace: Option<PathBuf>,
 }
 
-async fn run_plain(upgrading: Upgrading, ports: Vec<u16>, target: Arc<Target>) {
+async fn run_plain(
+    upgrading: Upgrading,
+    ports: Vec<u16>,
+    target: Arc<Target>,
+    _forwards: OwnedSemaphorePermit,
+) {
     let framing = Framing::of(upgrading.protocol());
-    let Ok(socket) = upgrading.socket().await else { return };
+    let Ok(socket) = upgrading.socket(CHANNEL_BYTES).await else { return };
     let target = &target;
     let dial = |port| async move {
         target.dial(port).await.map_err(|error| io::Error::other(target.failure(port, &error)))
@@ -161,7 +162,7 @@ async fn run_plain(upgrading: Upgrading, ports: Vec<u16>, target: Arc<Target>) {
     websocket::serve(socket, framing, &ports, dial).await;
 }
 
-async fn run(transport: Transport, target: Arc<Target>) {
+async fn run(transport: Transport, target: Arc<Target>, slot: StreamSlot) {
     let Ok((source, mut sink)) = transport.open().await else { return };
     let (outgoing, mut queue) = mpsc::channel::<Bytes>(CHUNKS_MAX);
     let deliver = async move {
@@ -172,7 +173,7 @@ async fn run(transport: Transport, target: Arc<Target>) {
         }
     };
     let session = async move {
-        match Session::new(target, outgoing) {
+        match Session::new(target, slot, outgoing) {
             Ok(session) => session.serve(source).await,
             Err(error) => tracing::warn!(%error, "failed to start port-forward session"),
         }
@@ -186,11 +187,12 @@ async fn run(transport: Transport, target: Arc<Target>) {
 
 /// One client's SPDY session.
 struct Session {
+    slot: StreamSlot,
     target: Arc<Target>,
     outgoing: mpsc::Sender<Bytes>,
     encoder: Encoder,
-    /// Streams waiting for their pair, by request ID.
-    waiting: HashMap<String, PendingStream>,
+    /// Streams waiting for their pair, by request ID, with the pair's place in the namespace's limit.
+    waiting: HashMap<String, (PendingStream, OwnedSemaphorePermit)>,
     /// Data streams that still accept client data, by stream ID.
     inputs: HashMap<u32, Input>,
     forwards: JoinSet<()>,
@@ -213,8 +215,13 @@ struct Input {
 }
 
 impl Session {
-    fn new(target: Arc<Target>, outgoing: mpsc::Sender<Bytes>) -> Result<Session, spdy::SpdyError> {
+    fn new(
+        target: Arc<Target>,
+        slot: StreamSlot,
+        outgoing: mpsc::Sender<Bytes>,
+    ) -> Result<Session, spdy::SpdyError> {
         Ok(Session {
+            slot,
             target,
             outgoing,
             encoder: Encoder::new()?,
@@ -250,6 +257,8 @@ impl Session {
                 // As upstream, a connection that does not read blocks the others. Data for a closed one is
                 // dropped.
                 let ready = input.task.is_some();
+                // A slice would keep the whole buffer of the decoder allocated.
+                let data = Bytes::copy_from_slice(&data);
                 let taken = data.is_empty()
                     || if ready {
                         input.chunks.send(data).await.is_ok()
@@ -268,7 +277,7 @@ impl Session {
                     // The client also waits for the error stream to close.
                     self.send(spdy::data(error, b"", true)).await;
                 }
-                self.waiting.retain(|_, half| half.stream != stream);
+                self.waiting.retain(|_, (half, _)| half.stream != stream);
             }
             // Client-initiated pings have odd IDs.
             Frame::Ping { id } if id % 2 == 1 => self.send(spdy::ping(id)).await,
@@ -289,32 +298,38 @@ impl Session {
             return self.send(spdy::reset(stream, spdy::CANCEL)).await;
         };
         self.expire().await;
-        if self.forwards.len() + self.waiting.len() >= FORWARDS_MAX {
-            return self.send(spdy::reset(stream, spdy::REFUSED)).await;
-        }
-        match self.encoder.accept(stream) {
-            Ok(reply) => self.send(reply).await,
-            Err(error) => tracing::debug!(%error, "failed to accept SPDY stream"),
-        }
+        // A client need not close the streams whose connections have ended.
+        self.inputs.retain(|_, input| !input.chunks.is_closed());
         // Clients without request IDs open the error stream immediately before its data stream.
         let request = header("requestid")
             .map(str::to_owned)
             .unwrap_or_else(|| (if is_error { stream } else { stream.saturating_sub(2) }).to_string());
+        if request.len() > REQUEST_ID_BYTES_MAX {
+            return self.send(spdy::reset(stream, spdy::CANCEL)).await;
+        }
+        let (other, permit) = self.waiting.remove(&request).unzip();
+        let Some(permit) = permit.or_else(|| self.slot.forwards(1).ok()) else {
+            return self.send(spdy::reset(stream, spdy::REFUSED)).await;
+        };
+        match self.encoder.accept(stream) {
+            Ok(reply) => self.send(reply).await,
+            Err(error) => tracing::debug!(%error, "failed to accept SPDY stream"),
+        }
         let chunks = (!is_error).then(|| {
             let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
             self.inputs.insert(stream, Input { chunks: sender, task: None });
             chunks
         });
         let half = PendingStream { stream, is_error, port, since: Instant::now(), chunks };
-        match self.waiting.remove(&request) {
-            Some(other) if other.is_error != is_error => self.forward(half, other),
+        match other {
+            Some(other) if other.is_error != is_error => self.forward(half, other, permit),
             _ => {
-                self.waiting.insert(request, half);
+                self.waiting.insert(request, (half, permit));
             }
         }
     }
 
-    fn forward(&mut self, one: PendingStream, other: PendingStream) {
+    fn forward(&mut self, one: PendingStream, other: PendingStream, permit: OwnedSemaphorePermit) {
         let (error, data) = if one.is_error { (one, other) } else { (other, one) };
         let Some(chunks) = data.chunks else { return };
         let forward = Forward {
@@ -323,6 +338,7 @@ impl Session {
             data: data.stream,
             error: error.stream,
             outgoing: self.outgoing.clone(),
+            _permit: permit,
         };
         let task = self.forwards.spawn(forward.run(chunks));
         if let Some(input) = self.inputs.get_mut(&data.stream) {
@@ -335,11 +351,11 @@ impl Session {
         let late: Vec<String> = self
             .waiting
             .iter()
-            .filter(|(_, half)| half.since.elapsed() > PAIR_WAIT)
+            .filter(|(_, (half, _))| half.since.elapsed() > PAIR_WAIT)
             .map(|(request, _)| request.clone())
             .collect();
         for request in late {
-            if let Some(half) = self.waiting.remove(&request) {
+            if let Some((half, _)) = self.waiting.remove(&request) {
                 self.inputs.remove(&half.stream);
                 if half.is_error {
                     let message = format!("(request={request}) timed out waiting for streams");
@@ -363,6 +379,7 @@ struct Forward {
     data: u32,
     error: u32,
     outgoing: mpsc::Sender<Bytes>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Forward {
@@ -389,7 +406,7 @@ impl Forward {
     }
 
     async fn download(&self, mut from: OwnedReadHalf) {
-        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut buffer = vec![0; PIECE_BYTES];
         loop {
             match from.read(&mut buffer).await {
                 Ok(0) | Err(_) => return,
@@ -466,5 +483,45 @@ pub(super) fn go_error_text(error: &io::Error) -> String {
         io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
         io::ErrorKind::AddrNotAvailable => "connect: cannot assign requested address".to_owned(),
         _ => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::stream_limit::{FORWARDS_PER_NAMESPACE, StreamLimit};
+
+    /// Opens a data stream for each request ID in a new session. Also returns how many were accepted.
+    async fn open(limit: &StreamLimit, namespace: &str, requests: Vec<String>) -> (Session, usize) {
+        let (outgoing, mut replies) = mpsc::channel(1);
+        let target = Arc::new(Target { sandbox: String::new(), namespace: None });
+        let mut session =
+            Session::new(target, limit.acquire(namespace).expect("a slot"), outgoing).expect("a session");
+        let (mut decoder, mut accepted) = (Decoder::new(), 0);
+        for (stream, request) in (1..).step_by(2).zip(&requests) {
+            let headers = [("port", "80"), ("streamtype", "data"), ("requestid", request)];
+            session.open(stream, &headers.map(|(name, value)| (name.to_owned(), value.to_owned()))).await;
+            decoder.feed(&replies.recv().await.expect("a reply"));
+            accepted += usize::from(decoder.next() == Ok(Some(Frame::Accept { stream })));
+        }
+        (session, accepted)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sessions_of_a_namespace_share_its_forwarded_connections() {
+        let limit = StreamLimit::default();
+        let requests = || (0..300).map(|number| number.to_string()).collect();
+        let (first, _) = open(&limit, "greedy", requests()).await;
+        assert_eq!(open(&limit, "greedy", requests()).await.1, FORWARDS_PER_NAMESPACE - 300);
+        assert_eq!(open(&limit, "other", requests()).await.1, 300);
+        drop(first);
+        assert_eq!(open(&limit, "greedy", requests()).await.1, 300);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn abandoned_streams_and_long_request_ids_are_not_kept() {
+        let limit = StreamLimit::default();
+        assert!(open(&limit, "a", vec!["same".to_owned(); 100]).await.0.inputs.len() <= 2);
+        assert_eq!(open(&limit, "a", vec!["x".repeat(60_000)]).await.1, 0);
     }
 }

@@ -6,20 +6,18 @@
 //! half of a connection with the close message of `v5.channel.k8s.io`.
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::join_all;
-use futures::{SinkExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::{Mutex, mpsc};
-use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
+use tokio::sync::mpsc;
 
 use crate::server::channels::Framing;
+use crate::server::frames::{PIECE_BYTES, Pieces, Writer};
 use crate::server::query::Query;
 use crate::server::response::HttpError;
 
 /// A channel number is one byte.
 const PORTS_MAX: usize = 128;
-const CHUNK_BYTES: usize = 32 * 1024;
 
 /// Returns the requested ports. The API server's parameter is `ports` and the kubelet's is `port`.
 pub(super) fn ports(query: &Query) -> Result<Vec<u16>, HttpError> {
@@ -37,26 +35,20 @@ pub(super) fn ports(query: &Query) -> Result<Vec<u16>, HttpError> {
 }
 
 /// Forwards one connection to each port, until the client or all of the connections have closed.
-pub(super) async fn serve<S, C, F>(
-    socket: WebSocketStream<S>,
+pub(super) async fn serve<C, F>(
+    (sink, mut source): (Writer, Pieces),
     framing: Framing,
     ports: &[u16],
     dial: impl Fn(u16) -> F,
 ) where
-    S: AsyncRead + AsyncWrite + Unpin,
     C: AsyncRead + AsyncWrite,
     F: Future<Output = std::io::Result<C>>,
 {
-    let (sink, mut source) = socket.split();
-    let sink = &Mutex::new(sink);
-    let send = move |channel: u8, data: &[u8]| {
-        let message = framing.encode(Some(channel), data);
-        async move { sink.lock().await.send(message).await.is_ok() }
-    };
+    let sink = &sink;
     let (mut inputs, mut forwards) = (Vec::new(), Vec::new());
     for (channel, &port) in (0..=u8::MAX).step_by(2).zip(ports) {
-        send(channel, &port.to_le_bytes()).await;
-        send(channel + 1, &port.to_le_bytes()).await;
+        framing.send(sink, Some(channel), &port.to_le_bytes()).await;
+        framing.send(sink, Some(channel + 1), &port.to_le_bytes()).await;
         let (input, mut chunks) = mpsc::channel::<Bytes>(1);
         inputs.push(Some(input));
         let connection = dial(port);
@@ -64,7 +56,7 @@ pub(super) async fn serve<S, C, F>(
             let (mut from, mut to) = match connection.await {
                 Ok(connection) => tokio::io::split(connection),
                 Err(error) => {
-                    send(channel + 1, error.to_string().as_bytes()).await;
+                    framing.send(sink, Some(channel + 1), error.to_string().as_bytes()).await;
                     return;
                 }
             };
@@ -78,9 +70,9 @@ pub(super) async fn serve<S, C, F>(
                 std::future::pending::<()>().await;
             };
             let download = async {
-                let mut buffer = vec![0; CHUNK_BYTES];
+                let mut buffer = vec![0; PIECE_BYTES];
                 while let Ok(count @ 1..) = from.read(&mut buffer).await
-                    && send(channel, &buffer[..count]).await
+                    && framing.send(sink, Some(channel), &buffer[..count]).await
                 {}
             };
             tokio::select! {
@@ -90,12 +82,7 @@ pub(super) async fn serve<S, C, F>(
         });
     }
     let receive = async {
-        while let Some(Ok(message)) = source.next().await {
-            let data = match message {
-                Message::Binary(_) | Message::Text(_) => message.into_data(),
-                Message::Close(_) => return,
-                _ => continue,
-            };
+        while let Some(data) = source.next().await {
             let Some(data) = framing.decode(data) else { return };
             if let [u8::MAX, channel] = data[..]
                 && let Some(input) = inputs.get_mut(usize::from(channel / 2))
@@ -113,11 +100,14 @@ pub(super) async fn serve<S, C, F>(
         () = receive => {}
         _ = join_all(forwards) => {}
     }
-    let _ = sink.lock().await.close().await;
+    sink.close().await;
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::SinkExt;
+    use tokio_tungstenite::WebSocketStream;
+    use tokio_tungstenite::tungstenite::Message;
     use tokio_tungstenite::tungstenite::protocol::Role;
 
     use super::*;
@@ -140,12 +130,7 @@ mod tests {
                 connection.lock().take_if(|_| port == 258).ok_or_else(|| std::io::Error::other("refused")),
             )
         };
-        let server = serve(
-            WebSocketStream::from_raw_socket(ours, Role::Server, None).await,
-            Framing::Binary,
-            &[1, 258],
-            dial,
-        );
+        let server = serve(crate::server::frames::open(Box::new(ours), 1), Framing::Binary, &[1, 258], dial);
         let mut client = WebSocketStream::from_raw_socket(theirs, Role::Client, None).await;
         client.send(Message::Binary(Bytes::from_static(b"\x02a"))).await?;
         let pod = async move {
