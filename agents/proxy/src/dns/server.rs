@@ -26,6 +26,8 @@ const UDP_QUERIES_MAX: usize = 2 * FORWARDED_MAX;
 /// Maximum number of open TCP connections. A further one displaces the oldest of the pod that has the most.
 pub(super) const TCP_CONNECTIONS_MAX: usize = 256;
 const TCP_IDLE: Duration = Duration::from_secs(10);
+/// Maximum size of a query. Name compression lets its decoded form be many times as large.
+const QUERY_BYTES_MAX: usize = 4096;
 /// Maximum UDP response size, regardless of the client's EDNS payload size.
 const UDP_RESPONSE_BYTES_MAX: u16 = 4096;
 /// The advertised EDNS payload size, which avoids IP fragmentation.
@@ -109,7 +111,8 @@ impl Dns {
 
     async fn serve_udp(self: Arc<Dns>, socket: Arc<UdpSocket>, tasks: TaskTracker, stop: CancellationToken) {
         let permits = Arc::new(Semaphore::new(UDP_QUERIES_MAX));
-        let mut buffer = vec![0; 65_535];
+        // A longer datagram is cut off, and then rejected for its length.
+        let mut buffer = vec![0; QUERY_BYTES_MAX + 1];
         loop {
             let received = match stop.run_until_cancelled(socket.recv_from(&mut buffer)).await {
                 None => return,
@@ -161,12 +164,17 @@ impl Dns {
 
     /// Returns the response to a raw query, or `None` if the message should be ignored.
     pub(super) async fn respond(&self, raw: &[u8], origin: Origin) -> Option<Vec<u8>> {
-        let Ok(question) = Message::from_vec(raw) else {
+        let parsed = if raw.len() <= QUERY_BYTES_MAX { Message::from_vec(raw).ok() } else { None };
+        let Some(mut question) = parsed else {
             let id = u16::from_be_bytes([*raw.first()?, *raw.get(1)?]);
             return Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec().ok();
         };
         if question.metadata.message_type == MessageType::Response {
             return None;
+        }
+        // These records are never used, and a query may wait seconds for an upstream.
+        for unused in [&mut question.answers, &mut question.authorities, &mut question.additionals] {
+            *unused = Vec::new();
         }
         let mut response = reply_to(&question);
         let [query] = question.queries.as_slice() else {

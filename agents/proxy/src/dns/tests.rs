@@ -308,3 +308,18 @@ async fn new_tcp_connection_displaces_the_oldest() -> std::io::Result<()> {
     assert!(query(&mut open[0]).await.is_err());
     query(&mut open[1]).await.map(drop)
 }
+
+#[tokio::test]
+async fn oversized_query_is_rejected() {
+    let dns = Dns::new(zone(), Forwarder::new(Vec::new()));
+    for (padding, expected) in [(1400, ResponseCode::NXDomain), (60_000, ResponseCode::FormErr)] {
+        let header = b"\0\x01\0\0\0\x01\0\0\0\0\0\x01";
+        let question = b"\x06absent\x07cluster\x05local\0\0\x01\0\x01";
+        let null_record = b"\0\0\x0a\0\x01\0\0\0\0";
+        let query =
+            [&header[..], question, null_record, &u16::to_be_bytes(padding), &vec![0; padding.into()]]
+                .concat();
+        let response = dns.respond(&query, local(Transport::Tcp)).await.expect("a response");
+        assert_eq!(Message::from_vec(&response).expect("a message").metadata.response_code, expected);
+    }
+}
