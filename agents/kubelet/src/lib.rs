@@ -262,7 +262,7 @@ async fn assemble(
         runtime_name: version.runtime_name,
         client: client.clone(),
         events,
-        objects: ObjectCache::new(client),
+        objects: ObjectCache::new(client, informers.client()),
         services: informers.of::<Service>(),
         nodes: informers.selected::<Node>(&format!("metadata.name={}", config.node_name)),
         peers: informers.projected::<Node>(),

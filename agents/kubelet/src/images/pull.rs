@@ -11,9 +11,13 @@ use tokio::time::Instant;
 
 use crate::config::Containerd;
 use crate::context::NodeContext;
+use crate::pod::budget::Budget;
 use crate::pod::identity::PodIdentity;
+use crate::pod::object_cache::PodObject;
 use crate::pod::start_failure::{StartFailure, waiting};
 
+/// Limit on the pull secrets that are read for one image.
+const SECRET_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of concurrent image pulls. More would only compete for bandwidth.
 const PULLS_MAX: usize = 3;
 
@@ -126,15 +130,21 @@ impl ImagePuller {
 
     /// Returns the credentials to try: the pod's matching pull secrets in order, then anonymous access.
     async fn credentials(&self, pod: &Pod, image: &str) -> Vec<Option<cri::AuthConfig>> {
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
         let mut all = Vec::new();
         let mut missing = Vec::new();
+        let mut budget = Budget::new("the image pull secrets", SECRET_BYTES_MAX);
         for reference in references {
-            match self.node.objects.secret(namespace, &reference.name, false).await {
-                Ok(secret) => all.extend(credentials_of(&secret, image).map(Some)),
-                Err(_) => missing.push(reference.name.as_str()),
+            let Ok(Some(secret)) = self.node.objects.get::<Secret>(pod, &reference.name).await else {
+                missing.push(reference.name.as_str());
+                continue;
+            };
+            if let Err(error) = budget.spend(secret.bytes()) {
+                let pod = PodIdentity::of(pod).reference(None);
+                self.node.events.warning(pod, "FailedToRetrieveImagePullSecret", error.to_string());
+                break;
             }
+            all.extend(credentials_of(&secret, image).map(Some));
         }
         if !missing.is_empty() {
             let message = format!(

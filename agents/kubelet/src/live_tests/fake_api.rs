@@ -91,7 +91,7 @@ impl Api {
         let is_collection = path.ends_with("s")
             && self.get(&path).is_none()
             && parts.method == Method::GET
-            && ["/pods", "/nodes", "/services", "/namespaces", "/resourceslices"]
+            && ["/pods", "/nodes", "/services", "/namespaces", "/resourceslices", "/configmaps"]
                 .iter()
                 .any(|kind| path.ends_with(kind));
         match parts.method {
@@ -157,6 +157,11 @@ impl Api {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let kind = path.rsplit('/').next().unwrap_or_default();
         let mut state = self.0.lock();
+        if kind == "configmaps" {
+            for (_, object) in state.objects.iter().filter(|(stored, _)| stored.starts_with(path)) {
+                let _ = sender.send(format!("{}\n", json!({ "type": "ADDED", "object": object })).into());
+            }
+        }
         state.watches.push((format!("/{kind}/"), sender));
         let stream = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
         let stream = futures::StreamExt::map(stream, |bytes| Ok::<_, Infallible>(Frame::data(bytes)));

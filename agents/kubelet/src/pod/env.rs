@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, Pod, Secr
 use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::error::ResolveError;
-use crate::pod::object_cache::{FetchError, secret_entries};
+use crate::pod::object_cache::{FetchError, PodObject};
 use crate::pod::spec::all_containers;
 use crate::pod::{env_file, ephemeral};
 
@@ -23,6 +23,8 @@ const PARSED_BYTES_MAX: usize = 64 << 20;
 const VARIABLE_OVERHEAD: usize = 16;
 /// The limit on a path, which is Linux's `PATH_MAX`.
 pub(crate) const PATH_BYTES_MAX: usize = 4096;
+/// Limit on the ConfigMaps and Secrets that one environment refers to, which are in memory together.
+pub(crate) const SOURCE_BYTES_MAX: usize = 64 << 20;
 
 /// Returns the limit on the environment, and on the command line, of each container of `pod`.
 pub(crate) fn exec_bytes_max(pod: &Pod) -> usize {
@@ -83,18 +85,15 @@ pub(crate) fn environment(
         let entries = if let Some(reference) = &from.config_map_ref {
             match given.config_maps.get(&reference.name).and_then(Option::as_ref) {
                 // `binaryData` is only for volumes.
-                Some(map) => map
-                    .data
-                    .iter()
-                    .flatten()
-                    .map(|(key, value)| (key.clone(), value.clone().into_bytes()))
-                    .collect(),
+                Some(map) => {
+                    map.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes())).collect()
+                }
                 None if reference.optional == Some(true) => continue,
                 None => return Err(not_found("configmap", &reference.name)),
             }
         } else if let Some(reference) = &from.secret_ref {
             match given.secrets.get(&reference.name).and_then(Option::as_ref) {
-                Some(secret) => secret_entries(secret),
+                Some(secret) => secret.entries(),
                 None if reference.optional == Some(true) => continue,
                 None => return Err(not_found("secret", &reference.name)),
             }
@@ -105,7 +104,7 @@ pub(crate) fn environment(
             budget.spend(VARIABLE_OVERHEAD + prefix.len() + key.len() + value.len())?;
             let name = format!("{prefix}{key}");
             if is_variable_name(&name) {
-                result.insert(name, String::from_utf8_lossy(&value).into_owned());
+                result.insert(name, String::from_utf8_lossy(value).into_owned());
             }
         }
     }

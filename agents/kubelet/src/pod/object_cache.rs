@@ -1,20 +1,35 @@
-//! TTL cache of the ConfigMaps and Secrets that pods reference. The upstream counterparts are
-//! `pkg/kubelet/configmap` and `pkg/kubelet/secret`.
+//! The ConfigMaps and Secrets that pods use. The upstream counterpart is the watch-based manager in
+//! `pkg/kubelet/util/manager`.
+//!
+//! An object is kept until its last pod ends. A mounted one is watched unless it is immutable, and read again when its
+//! version changes. Unlike upstream, whatever starts reads from a master, so it sees every earlier write, and objects
+//! that only variables and image pulls use need no watch.
+
+mod table;
+#[cfg(test)]
+mod tests;
+mod watch;
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use client::k8s_openapi::NamespaceResourceScope;
+use client::k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use client::kube::{self, Api, Client};
 use client::path_segment;
-use component_base::Keep;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-/// Cache TTL. Together with the volume refresh interval, it bounds how long a change takes to reach a volume.
-const TTL: Duration = Duration::from_secs(4);
-/// Maximum number of cached objects per kind.
-const ENTRIES_MAX: usize = 1024;
+use self::table::{Key, Snapshot, Table};
+use self::watch::{Version, Watcher};
+
+/// The size above which an object is read again only if its metadata shows a change.
+const LARGE_BYTES: usize = 16 * 1024;
+/// Estimated memory of an empty object, and of each key besides its name and value.
+const OBJECT_OVERHEAD: usize = 1024;
+const KEY_OVERHEAD: usize = 128;
 
 /// A failure to fetch an object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,148 +42,170 @@ pub(crate) enum FetchError {
     Api { kind: &'static str, name: String, reason: String },
 }
 
-/// A cache of ConfigMaps and Secrets, which many pods share and poll every few seconds.
+/// A ConfigMap or a Secret.
+pub(crate) trait PodObject:
+    kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
+    + DeserializeOwned
+    + Clone
+    + Debug
+    + Send
+    + Sync
+    + 'static
+{
+    /// The kind in messages.
+    const NAME: &str;
+
+    fn is_immutable(&self) -> bool;
+
+    /// Returns the keys and values.
+    fn entries(&self) -> BTreeMap<&str, &[u8]>;
+
+    /// Estimates the object's memory.
+    fn bytes(&self) -> usize {
+        let sizes = self.entries().into_iter().map(|(key, value)| KEY_OVERHEAD + key.len() + value.len());
+        OBJECT_OVERHEAD + sizes.sum::<usize>()
+    }
+}
+
+impl PodObject for ConfigMap {
+    const NAME: &str = "configmap";
+
+    fn is_immutable(&self) -> bool {
+        self.immutable == Some(true)
+    }
+
+    fn entries(&self) -> BTreeMap<&str, &[u8]> {
+        let text = self.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes()));
+        let binary = self.binary_data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
+        text.chain(binary).collect()
+    }
+}
+
+impl PodObject for Secret {
+    const NAME: &str = "secret";
+
+    fn is_immutable(&self) -> bool {
+        self.immutable == Some(true)
+    }
+
+    fn entries(&self) -> BTreeMap<&str, &[u8]> {
+        self.data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice())).collect()
+    }
+}
+
+/// What an object is read for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Read {
+    /// For variables or an image pull: from a master.
+    Once,
+    /// For a new volume: from a master, and watched from then on.
+    Mount,
+    /// To update a volume: from a master only if the object may have changed.
+    Update,
+    /// To find out whether a volume needs an update: likewise, but the content is not needed.
+    Check,
+}
+
+/// The ConfigMaps and Secrets of the node's pods.
 pub(crate) struct ObjectCache {
     client: Client,
-    config_maps: Cache<ConfigMap>,
-    secrets: Cache<Secret>,
+    watcher: Arc<Watcher>,
+    table: Mutex<Table>,
 }
-
-type Cache<K> = component_base::Cache<(String, String), (Instant, Option<Arc<K>>)>;
 
 impl ObjectCache {
-    pub(crate) fn new(client: Client) -> ObjectCache {
-        ObjectCache {
-            client,
-            config_maps: Cache::new(ENTRIES_MAX, Keep::Recent),
-            secrets: Cache::new(ENTRIES_MAX, Keep::Recent),
+    /// Reads through `client`. Watches use `watch_client`, because they can take long to start.
+    pub(crate) fn new(client: Client, watch_client: Client) -> ObjectCache {
+        ObjectCache { client, watcher: Watcher::new(watch_client), table: Mutex::default() }
+    }
+
+    /// Returns an object for variables or an image pull, or `None` if it does not exist.
+    pub(crate) async fn get<K: PodObject>(
+        &self,
+        pod: &Pod,
+        name: &str,
+    ) -> Result<Option<Arc<K>>, FetchError> {
+        Ok(self.read(pod, name, Read::Once).await?.1)
+    }
+
+    /// Returns the version and the content of an object in the pod's namespace, and keeps them until the pod is
+    /// [released](Self::release). There is no content if the object does not exist, and may be none for [`Read::Check`].
+    pub(crate) async fn read<K: PodObject>(
+        &self,
+        pod: &Pod,
+        name: &str,
+        read: Read,
+    ) -> Result<(Version, Option<Arc<K>>), FetchError> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+        let key = Key { kind: K::NAME, namespace, name: name.to_owned() };
+        let known = self.table.lock().look_up(uid, &key, Instant::now());
+        let usable = known.filter(|(known, _)| {
+            known.content.is_some() || known.version == Version::Missing || read == Read::Check
+        });
+        let snapshot = match usable {
+            Some((known, true)) if matches!(read, Read::Update | Read::Check) => known,
+            _ => {
+                let known = usable.map(|(known, _)| known);
+                let snapshot = match (Box::pin(self.fetch::<K>(&key, known.as_ref())).await, known) {
+                    (Ok(fetched), _) => fetched,
+                    // As upstream, stale data lets containers restart while no master is reachable.
+                    (Err(error), Some(known)) if !is_client_error(&error) => known,
+                    (Err(error), _) => {
+                        return Err(FetchError::Api {
+                            kind: K::NAME,
+                            name: key.name,
+                            reason: error.to_string(),
+                        });
+                    }
+                };
+                self.table.lock().store(&key, snapshot.clone(), Instant::now());
+                snapshot
+            }
+        };
+        if read != Read::Once && !snapshot.is_immutable {
+            let start = || self.watcher.start(&K::url_path(&(), Some(&key.namespace)), name);
+            self.table.lock().watch(uid, &key, start);
         }
+        let content =
+            snapshot.content.map(|any| any.downcast().expect("invariant: the key includes the kind"));
+        Ok((snapshot.version, content))
     }
 
-    /// Returns a ConfigMap that is at most a few seconds old. `fresh` bypasses the cache.
-    pub(crate) async fn config_map(
+    /// Drops the objects and ends the watches that only this pod has used.
+    pub(crate) fn release(&self, uid: &str) {
+        self.table.lock().release(uid);
+    }
+
+    async fn fetch<K: PodObject>(
         &self,
-        namespace: &str,
-        name: &str,
-        fresh: bool,
-    ) -> Result<Arc<ConfigMap>, FetchError> {
-        get(&self.config_maps, &self.client, "configmap", namespace, name, fresh).await
-    }
-
-    /// Returns a Secret, with the same caching as [`ObjectCache::config_map`].
-    pub(crate) async fn secret(
-        &self,
-        namespace: &str,
-        name: &str,
-        fresh: bool,
-    ) -> Result<Arc<Secret>, FetchError> {
-        get(&self.secrets, &self.client, "secret", namespace, name, fresh).await
-    }
-}
-
-async fn get<K>(
-    cache: &Cache<K>,
-    client: &Client,
-    kind: &'static str,
-    namespace: &str,
-    name: &str,
-    fresh: bool,
-) -> Result<Arc<K>, FetchError>
-where
-    K: kube::Resource<DynamicType = (), Scope = client::k8s_openapi::NamespaceResourceScope>
-        + serde::de::DeserializeOwned
-        + Clone
-        + std::fmt::Debug,
-{
-    let missing = || FetchError::Missing { kind, name: name.to_owned() };
-    let key = (namespace.to_owned(), name.to_owned());
-    if !fresh {
-        let cached = cache.get(&key);
-        if let Some((at, object)) = cached
-            && at.elapsed() < TTL
+        key: &Key,
+        known: Option<&Snapshot>,
+    ) -> Result<Snapshot, kube::Error> {
+        let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
+        let name = path_segment(&key.name);
+        if let Some(known) = known
+            && known.bytes > LARGE_BYTES
+            && let Some(found) = api.get_metadata_opt(&name).await?
+            && known.version == Version::Stored(found.metadata.resource_version.unwrap_or_default())
         {
-            return object.ok_or_else(missing);
+            return Ok(known.clone());
         }
+        let Some(mut object) = api.get_opt(&name).await? else {
+            return Ok(Snapshot { version: Version::Missing, is_immutable: false, bytes: 0, content: None });
+        };
+        // Annotations and managed fields can be larger than the data.
+        let metadata = std::mem::take(object.meta_mut());
+        Ok(Snapshot {
+            version: Version::Stored(metadata.resource_version.unwrap_or_default()),
+            is_immutable: object.is_immutable(),
+            bytes: object.bytes(),
+            content: Some(Arc::new(object)),
+        })
     }
-    let api: Api<K> = Api::namespaced(client.clone(), namespace);
-    let found = match api.get_opt(&path_segment(name)).await {
-        Ok(found) => found.map(Arc::new),
-        Err(error) => {
-            let known = cache.get(&key);
-            // As upstream, serve stale data so that containers can restart while the API server is
-            // unreachable.
-            return match known.filter(|_| !is_client_error(&error)) {
-                Some((_, object)) => object.ok_or_else(missing),
-                None => Err(FetchError::Api { kind, name: name.to_owned(), reason: error.to_string() }),
-            };
-        }
-    };
-    cache.insert(key, (Instant::now(), found.clone()), 1);
-    found.ok_or_else(missing)
 }
 
 /// Returns whether the API server rejected the request, as opposed to being unavailable or overloaded.
 fn is_client_error(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(response) if (400..500).contains(&response.code) && response.code != 429)
-}
-
-/// Returns a ConfigMap's text and binary entries.
-pub(crate) fn config_map_entries(map: &ConfigMap) -> BTreeMap<String, Vec<u8>> {
-    let text = map.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
-    let binary = map.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone()));
-    text.chain(binary).collect()
-}
-
-/// Returns a Secret's entries.
-pub(crate) fn secret_entries(secret: &Secret) -> BTreeMap<String, Vec<u8>> {
-    secret.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU16, Ordering};
-
-    use bytes::Bytes;
-    use client::kube::client::Body;
-    use http::{Request, Response};
-    use http_body_util::Full;
-    use serde_json::json;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn cached_objects_are_served_while_the_api_server_is_unavailable() {
-        let code = Arc::new(AtomicU16::new(200));
-        let current_code = code.clone();
-        let service = tower::service_fn(move |_: Request<Body>| {
-            let code = current_code.load(Ordering::Relaxed);
-            let object = json!({ "metadata": {}, "data": { "key": "value" } });
-            let rejection = json!({ "status": "Failure", "message": "", "reason": "", "code": code });
-            let body = if code == 200 { object } else { rejection };
-            let response = Response::builder().status(code).body(Full::new(Bytes::from(body.to_string())));
-            async move { response }
-        });
-        let sources = ObjectCache::new(Client::new(service, "default"));
-        assert!(sources.config_map("ns", "known", true).await.is_ok());
-        code.store(503, Ordering::Relaxed);
-        let known = sources.config_map("ns", "known", true).await;
-        assert!(known.is_ok_and(|map| config_map_entries(&map).contains_key("key")));
-        let unknown = sources.config_map("ns", "unknown", true).await;
-        assert!(matches!(unknown, Err(FetchError::Api { .. })), "{unknown:?}");
-        code.store(403, Ordering::Relaxed);
-        let rejected = sources.config_map("ns", "known", true).await;
-        assert!(matches!(rejected, Err(FetchError::Api { .. })), "{rejected:?}");
-    }
-
-    #[tokio::test]
-    async fn name_cannot_turn_a_read_into_a_watch() {
-        let service = tower::service_fn(|request: Request<Body>| {
-            let object = json!({ "metadata": { "name": request.uri().to_string() } });
-            async move { Response::builder().body(Full::new(Bytes::from(object.to_string()))) }
-        });
-        let sources = ObjectCache::new(Client::new(service, "default"));
-        let requested =
-            sources.secret("ns", "?watch=1", true).await.map(|secret| secret.metadata.name.clone());
-        assert_eq!(requested, Ok(Some("/api/v1/namespaces/ns/secrets/%3Fwatch%3D1".to_owned())));
-    }
 }

@@ -26,7 +26,7 @@ use crate::pod::budget::Budget;
 use crate::pod::env::{self, EnvSources};
 use crate::pod::error::ResolveError;
 use crate::pod::identity::{self, PodIdentity, container_ref};
-use crate::pod::object_cache::FetchError;
+use crate::pod::object_cache::{PodObject, Read};
 use crate::pod::spec::{find_container, mount_path};
 use crate::pod::start_failure::{StartFailure, waiting};
 use crate::pod::{env_file, ephemeral};
@@ -141,7 +141,7 @@ impl RuntimeManager {
         })?;
         // Set up the other volumes only when the pod is next in line, which spreads their API requests over a burst.
         let next = self.limiter.next_sandbox().await;
-        self.volumes.set_up(&self.content(pod, &[], true, now)).await.map_err(&unmounted)?;
+        self.volumes.set_up(&self.content(pod, &[], Read::Mount, now)).await.map_err(&unmounted)?;
         // Always create the pod directory: teardown uses it to find this node's logs in a shared log
         // directory.
         let own = fs::create_dir_all(self.node.config.pod_dir(&identity.uid));
@@ -217,7 +217,7 @@ impl RuntimeManager {
     /// Refreshes the contents of a pod's mounted volumes.
     pub(crate) async fn refresh_volumes(&self, pod: &Pod, ips: &[String], now: Timestamp) {
         let identity = PodIdentity::of(pod);
-        if let Err(error) = self.volumes.refresh(&self.content(pod, ips, false, now)).await {
+        if let Err(error) = self.volumes.refresh(&self.content(pod, ips, Read::Update, now)).await {
             self.node.events.warning(identity.reference(None), "FailedMount", error.to_string());
         }
         if let Some(message) = self.volumes.overdue_certificate(&identity.uid) {
@@ -230,14 +230,26 @@ impl RuntimeManager {
         self.volumes.refresh_external(pod).await;
     }
 
+    /// Reads an object that variables refer to, and counts it against `budget`.
+    async fn env_source<K: PodObject>(
+        &self,
+        pod: &Pod,
+        name: &str,
+        budget: &mut Budget,
+    ) -> Result<Option<Arc<K>>, ResolveError> {
+        let found = self.node.objects.get::<K>(pod, name).await?;
+        budget.spend(found.as_deref().map_or(0, K::bytes))?;
+        Ok(found)
+    }
+
     fn content<'a>(
         &'a self,
         pod: &'a Pod,
         ips: &'a [String],
-        fresh: bool,
+        read: Read,
         now: Timestamp,
     ) -> VolumeContext<'a> {
-        VolumeContext { pod, ips, node: &self.node.info, sources: &self.node.objects, fresh, now }
+        VolumeContext { pod, ips, node: &self.node.info, sources: &self.node.objects, read, now }
     }
 
     /// Returns the image of a container, after pulling it if necessary.
@@ -434,6 +446,7 @@ impl RuntimeManager {
     /// Removes the volumes of a terminal pod and frees its user IDs, keeping its logs.
     pub(crate) async fn release_volumes(&self, pod: &Pod) -> std::io::Result<()> {
         let uid = PodIdentity::of(pod).uid;
+        self.node.objects.release(&uid);
         self.volumes.release(&uid).await?;
         user_namespace::release(&self.node.config.pod_dir(&uid))
     }
@@ -441,6 +454,7 @@ impl RuntimeManager {
     /// Removes a pod's directories and cgroups.
     pub(crate) async fn clean_up(&self, pod: &Pod) -> std::io::Result<()> {
         let identity = PodIdentity::of(pod);
+        self.node.objects.release(&identity.uid);
         self.volumes.release(&identity.uid).await?;
         let logs = identity.log_dir(&self.node.config);
         if logs.exists() {
@@ -462,7 +476,6 @@ impl RuntimeManager {
         target: Option<String>,
     ) -> Result<(cri::ContainerConfig, Vec<MountGuard>), ConfigError> {
         check_not_root(pod, spec, image)?;
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let (config_maps, secrets) = env::references(spec);
         // Without the Service variables, the container could not locate the API server.
         if !identity::is_static(pod)
@@ -477,12 +490,13 @@ impl RuntimeManager {
             node: self.node.info.clone(),
             ..EnvSources::default()
         };
+        let mut sources = Budget::new("the sources of the environment", env::SOURCE_BYTES_MAX);
         for name in config_maps {
-            let found = exists(self.node.objects.config_map(namespace, &name, true).await)?;
+            let found = self.env_source(pod, &name, &mut sources).await?;
             given.config_maps.insert(name, found);
         }
         for name in secrets {
-            let found = exists(self.node.objects.secret(namespace, &name, true).await)?;
+            let found = self.env_source(pod, &name, &mut sources).await?;
             given.secrets.insert(name, found);
         }
         let node = self.node.nodes.get(&client::ObjectKey::new("", &self.node.config.node_name));
@@ -680,15 +694,6 @@ fn target(pod: &Pod, observed: &Observed, name: &str) -> Option<String> {
     let found = ephemeral::of(pod.spec.as_ref()?).iter().find(|container| container.name == name)?;
     let wanted = found.target_container_name.as_deref().filter(|wanted| !wanted.is_empty())?;
     observed.newest(wanted).filter(|container| container.is_running()).map(|container| container.id.clone())
-}
-
-/// Maps a missing object to `None`, leaving API failures as errors.
-fn exists<K>(found: Result<Arc<K>, FetchError>) -> Result<Option<Arc<K>>, ResolveError> {
-    match found {
-        Ok(object) => Ok(Some(object)),
-        Err(FetchError::Missing { .. }) => Ok(None),
-        Err(error @ FetchError::Api { .. }) => Err(error.into()),
-    }
 }
 
 fn check_not_root(pod: &Pod, spec: &Spec, image: &cri::Image) -> Result<(), ConfigError> {

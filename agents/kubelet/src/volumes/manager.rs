@@ -6,14 +6,15 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, Permissions};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use client::k8s_openapi::api::core::v1::{
-    DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Node, PersistentVolume, PersistentVolumeClaim,
-    Pod, PodSpec, Volume, VolumeProjection,
+    ConfigMap, DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Node, PersistentVolume,
+    PersistentVolumeClaim, Pod, PodSpec, Secret, Volume, VolumeProjection,
 };
 use client::kube::{Api, Client};
 use client::volume_claims::{claim_name, is_reachable};
@@ -29,7 +30,7 @@ use crate::pod::budget::Budget;
 use crate::pod::downward_api::{self, NodeInfo};
 use crate::pod::error::ResolveError;
 use crate::pod::identity::PodIdentity;
-use crate::pod::object_cache::{FetchError, ObjectCache, config_map_entries, secret_entries};
+use crate::pod::object_cache::{FetchError, ObjectCache, PodObject, Read};
 use crate::pod::spec::{all_containers, fs_group, service_account};
 use crate::volumes::atomic_writer::{self, FileContent, Files};
 use crate::volumes::claim::{self, Backing};
@@ -98,6 +99,19 @@ pub(crate) struct VolumeManager {
     /// The locations of claims and CSI volumes, by pod UID and volume name, so that container restarts need no API
     /// requests. Bounded by the number of volumes on the node.
     resolved: Mutex<HashMap<(String, String), Mounted>>,
+    /// The last update of each pod's volumes, by UID.
+    updates: Mutex<HashMap<String, Update>>,
+}
+
+/// The result of a pass over a pod's API-backed volumes.
+#[derive(Clone)]
+struct Update {
+    /// See [`VolumeFiles::inputs`].
+    inputs: u64,
+    /// The first failure.
+    outcome: Result<(), Arc<VolumeError>>,
+    /// Whether another pass with the same inputs would have the same outcome.
+    is_final: bool,
 }
 
 /// Creates the directories for pods and plugins, inaccessible to other users of the host.
@@ -114,8 +128,7 @@ pub(crate) struct VolumeContext<'a> {
     pub(crate) ips: &'a [String],
     pub(crate) node: &'a NodeInfo,
     pub(crate) sources: &'a ObjectCache,
-    /// Whether to bypass the object cache, so that a starting pod sees the latest data.
-    pub(crate) fresh: bool,
+    pub(crate) read: Read,
     pub(crate) now: Timestamp,
 }
 
@@ -137,6 +150,7 @@ impl VolumeManager {
             client,
             csi,
             resolved: Mutex::default(),
+            updates: Mutex::default(),
         }
     }
 
@@ -151,6 +165,8 @@ impl VolumeManager {
     /// Sets up the other volumes of a pod, or updates their contents. Idempotent.
     pub(crate) async fn set_up(&self, content: &VolumeContext<'_>) -> Result<(), VolumeError> {
         let mut files = VolumeFiles::new();
+        let uid = PodIdentity::of(content.pod).uid;
+        self.updates.lock().remove(&uid);
         // Image volumes are mounted later, when a container that uses them starts.
         for volume in volumes(content.pod).filter(|volume| volume.image.is_none() && !is_external(volume)) {
             let made = timed(volume, Box::pin(self.set_up_one(content, volume, &mut files))).await;
@@ -159,6 +175,9 @@ impl VolumeManager {
                 source: Box::new(error),
             })?;
         }
+        self.updates
+            .lock()
+            .insert(uid, Update { inputs: files.inputs.finish(), outcome: Ok(()), is_final: true });
         Ok(())
     }
 
@@ -198,19 +217,47 @@ impl VolumeManager {
     }
 
     /// Updates the contents of existing volumes, and returns the first failure. A volume with a source that cannot be
-    /// read keeps all its old contents.
-    pub(crate) async fn refresh(&self, content: &VolumeContext<'_>) -> Result<(), VolumeError> {
+    /// read keeps all its old contents. While no input changes, no ConfigMap or Secret is needed in memory.
+    pub(crate) async fn refresh(&self, content: &VolumeContext<'_>) -> Result<(), Arc<VolumeError>> {
+        let uid = PodIdentity::of(content.pod).uid;
+        let inputs = self.update(&VolumeContext { read: Read::Check, ..*content }).await.inputs;
+        let last = self.updates.lock().remove(&uid);
+        let mut update = match last {
+            Some(last) if last.is_final && last.inputs == inputs => last,
+            _ => self.update(content).await,
+        };
+        if update.outcome.is_err() {
+            // The pass has not seen the inputs that follow its failure.
+            update.inputs = inputs;
+        }
+        self.updates.lock().insert(uid, update.clone());
+        update.outcome
+    }
+
+    /// Collects the files of the existing API-backed volumes, and writes them unless this is a [`Read::Check`].
+    async fn update(&self, content: &VolumeContext<'_>) -> Update {
         let mut files = VolumeFiles::new();
-        let mut outcome = Ok(());
+        let (mut outcome, mut is_final) = (Ok(()), true);
         for volume in volumes(content.pod).filter(|volume| has_content(volume)) {
             if self.dir(content.pod, volume).exists()
                 && let Err(error) = self.set_up_one(content, volume, &mut files).await
-                && outcome.is_ok()
             {
-                outcome = Err(VolumeError::SetUp { volume: volume.name.clone(), source: Box::new(error) });
+                is_final &= matches!(
+                    error,
+                    SetUpError::MissingKey { .. }
+                        | SetUpError::Resolve(
+                            ResolveError::TooLarge { .. } | ResolveError::Fetch(FetchError::Missing { .. })
+                        )
+                );
+                if outcome.is_ok() {
+                    outcome = Err(Arc::new(VolumeError::SetUp {
+                        volume: volume.name.clone(),
+                        source: Box::new(error),
+                    }));
+                }
             }
         }
-        outcome
+        Update { inputs: files.inputs.finish(), outcome, is_final }
     }
 
     /// Returns a message if a certificate in a volume of the pod should have been renewed by now.
@@ -395,6 +442,7 @@ impl VolumeManager {
     /// Removes a pod's volumes but keeps its other files, such as termination messages.
     pub(crate) async fn release(&self, uid: &str) -> io::Result<()> {
         self.tokens.forget(uid);
+        self.updates.lock().remove(uid);
         self.certificates.forget(uid);
         self.resolved.lock().retain(|(of, _), _| of != uid);
         let sub_paths = self.sub_paths_dir(uid);
@@ -474,6 +522,9 @@ impl VolumeManager {
             return Ok(dir);
         }
         let in_memory = self.collect(files, content, volume).await?;
+        if content.read == Read::Check {
+            return Ok(dir);
+        }
         fs::create_dir_all(&dir)?;
         if in_memory {
             self.host
@@ -495,15 +546,17 @@ impl VolumeManager {
         if let Some(source) = &volume.config_map {
             let mode = mode(source.default_mode);
             let optional = source.optional == Some(true);
-            let entries = config_map(content, &source.name, optional).await?;
-            select(files, entries, source.items.as_deref(), mode, optional, "config")?;
+            if let Some(map) = files.source::<ConfigMap>(content, &source.name, optional).await? {
+                select(files, map.entries(), source.items.as_deref(), mode, optional, "config")?;
+            }
             Ok(false)
         } else if let Some(source) = &volume.secret {
             let mode = mode(source.default_mode);
             let optional = source.optional == Some(true);
             let name = source.secret_name.as_deref().unwrap_or_default();
-            let entries = secret(content, name, optional).await?;
-            select(files, entries, source.items.as_deref(), mode, optional, "secret")?;
+            if let Some(secret) = files.source::<Secret>(content, name, optional).await? {
+                select(files, secret.entries(), source.items.as_deref(), mode, optional, "secret")?;
+            }
             Ok(true)
         } else if let Some(source) = &volume.downward_api {
             downward(files, content, source.items.as_deref(), mode(source.default_mode))?;
@@ -531,13 +584,15 @@ impl VolumeManager {
     ) -> Result<(), SetUpError> {
         if let Some(source) = &projection.config_map {
             let optional = source.optional == Some(true);
-            let entries = config_map(content, &source.name, optional).await?;
-            select(files, entries, source.items.as_deref(), mode, optional, "config")?;
+            if let Some(map) = files.source::<ConfigMap>(content, &source.name, optional).await? {
+                select(files, map.entries(), source.items.as_deref(), mode, optional, "config")?;
+            }
         }
         if let Some(source) = &projection.secret {
             let optional = source.optional == Some(true);
-            let entries = secret(content, &source.name, optional).await?;
-            select(files, entries, source.items.as_deref(), mode, optional, "secret")?;
+            if let Some(secret) = files.source::<Secret>(content, &source.name, optional).await? {
+                select(files, secret.entries(), source.items.as_deref(), mode, optional, "secret")?;
+            }
         }
         if let Some(source) = &projection.downward_api {
             downward(files, content, source.items.as_deref(), mode)?;
@@ -591,6 +646,8 @@ struct VolumeFiles {
     files: Files,
     budget: Budget,
     sources: Budget,
+    /// A hash of the versions of the ConfigMaps and Secrets, and of all other files, in all volumes so far.
+    inputs: DefaultHasher,
 }
 
 impl VolumeFiles {
@@ -600,14 +657,13 @@ impl VolumeFiles {
     const SOURCE_BYTES_MAX: usize = 128 << 20;
     /// The bytes counted for each file and directory besides its path and contents: a page or a block.
     const FILE_OVERHEAD: usize = 4096;
-    /// The bytes counted for each key of a source besides its name and value.
-    const KEY_OVERHEAD: usize = 128;
 
     fn new() -> VolumeFiles {
         VolumeFiles {
             files: Files::new(),
             budget: Budget::new("the files of the pod's volumes", Self::BYTES_MAX),
             sources: Budget::new("the sources of the pod's volumes", Self::SOURCE_BYTES_MAX),
+            inputs: DefaultHasher::new(),
         }
     }
 
@@ -617,7 +673,33 @@ impl VolumeFiles {
         self.budget.spend(0).and(self.sources.spend(0))
     }
 
+    /// Returns a ConfigMap or Secret, unless it is optional and missing or only its version is being checked.
+    async fn source<K: PodObject>(
+        &mut self,
+        content: &VolumeContext<'_>,
+        name: &str,
+        optional: bool,
+    ) -> Result<Option<Arc<K>>, ResolveError> {
+        let (version, object) = content.sources.read::<K>(content.pod, name, content.read).await?;
+        version.hash(&mut self.inputs);
+        if content.read == Read::Check {
+            return Ok(None);
+        }
+        match &object {
+            Some(object) => self.sources.spend(object.bytes())?,
+            None if optional => {}
+            None => return Err(FetchError::Missing { kind: K::NAME, name: name.to_owned() }.into()),
+        }
+        Ok(object)
+    }
+
+    /// Adds a file that does not come from a [source](Self::source).
     fn insert(&mut self, path: String, content: FileContent) -> Result<(), SetUpError> {
+        (&path, &content.bytes).hash(&mut self.inputs);
+        self.insert_from_source(path, content)
+    }
+
+    fn insert_from_source(&mut self, path: String, content: FileContent) -> Result<(), SetUpError> {
         self.budget
             .spend(Self::FILE_OVERHEAD * path.split('/').count() + path.len() + content.bytes.len())?;
         self.files.insert(path, content);
@@ -680,54 +762,32 @@ fn sole_user(pod: &Pod) -> Option<u32> {
     users.all(|user| user == Some(first)).then(|| u32::try_from(first).ok()).flatten()
 }
 
-async fn config_map(
-    content: &VolumeContext<'_>,
-    name: &str,
-    optional: bool,
-) -> Result<BTreeMap<String, Vec<u8>>, ResolveError> {
-    let namespace = content.pod.metadata.namespace.as_deref().unwrap_or_default();
-    match content.sources.config_map(namespace, name, content.fresh).await {
-        Ok(map) => Ok(config_map_entries(&map)),
-        Err(FetchError::Missing { .. }) if optional => Ok(BTreeMap::new()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-async fn secret(
-    content: &VolumeContext<'_>,
-    name: &str,
-    optional: bool,
-) -> Result<BTreeMap<String, Vec<u8>>, ResolveError> {
-    let namespace = content.pod.metadata.namespace.as_deref().unwrap_or_default();
-    match content.sources.secret(namespace, name, content.fresh).await {
-        Ok(secret) => Ok(secret_entries(&secret)),
-        Err(FetchError::Missing { .. }) if optional => Ok(BTreeMap::new()),
-        Err(error) => Err(error.into()),
-    }
-}
-
 /// Adds the entries that `items` selects to `files`, or all entries if there are no items.
 fn select(
     files: &mut VolumeFiles,
-    entries: BTreeMap<String, Vec<u8>>,
+    entries: BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     default_mode: u32,
     optional: bool,
     kind: &'static str,
 ) -> Result<(), SetUpError> {
-    let sizes = entries.iter().map(|(key, value)| VolumeFiles::KEY_OVERHEAD + key.len() + value.len());
-    files.sources.spend(sizes.sum())?;
     let Some(items) = items.filter(|items| !items.is_empty()) else {
         let mut all = entries.into_iter();
         return all.try_for_each(|(key, bytes)| {
-            files.insert(key, FileContent { bytes, mode: default_mode, user: None })
+            files.insert_from_source(
+                key.to_owned(),
+                FileContent { bytes: bytes.to_vec(), mode: default_mode, user: None },
+            )
         });
     };
     for item in items {
-        match entries.get(&item.key).cloned() {
+        match entries.get(item.key.as_str()) {
             Some(bytes) => {
                 let mode = item.mode.map_or(default_mode, |own| mode(Some(own)));
-                files.insert(item.path.clone(), FileContent { bytes, mode, user: None })?;
+                files.insert_from_source(
+                    item.path.clone(),
+                    FileContent { bytes: bytes.to_vec(), mode, user: None },
+                )?;
             }
             None if optional => {}
             None => return Err(SetUpError::MissingKey { kind, key: item.key.clone() }),
@@ -782,7 +842,7 @@ mod tests {
         let item =
             |path: &str| KeyToPath { user: None, key: "k".to_owned(), path: path.to_owned(), mode: None };
         let items = ["a", "b/c"].map(item);
-        let entries = BTreeMap::from([("k".to_owned(), b"v".to_vec())]);
+        let entries = BTreeMap::from([("k", &b"v"[..])]);
         let mut files = VolumeFiles::new();
         select(&mut files, entries, Some(&items[..]), 0o644, false, "config").expect("the key exists");
         assert_eq!(files.files.len(), 2);
@@ -791,7 +851,8 @@ mod tests {
     #[test]
     fn items_cannot_repeat_a_key_without_bound() {
         let items = vec![KeyToPath { user: None, key: "k".to_owned(), path: "a".to_owned(), mode: None }; 65];
-        let entries = BTreeMap::from([("k".to_owned(), vec![0; 1 << 20])]);
+        let value = vec![0; 1 << 20];
+        let entries = BTreeMap::from([("k", &value[..])]);
         let selected = select(&mut VolumeFiles::new(), entries, Some(&items), 0o644, false, "config");
         assert!(selected.is_err_and(|error| error.to_string().contains("would exceed")));
     }
@@ -799,11 +860,11 @@ mod tests {
     #[tokio::test]
     async fn volumes_of_a_pod_share_one_budget() -> io::Result<()> {
         let service = tower::service_fn(|_: http::Request<client::kube::client::Body>| async {
-            let map = json!({ "metadata": {}, "data": { "k": "x".repeat(1 << 20) } });
+            let map = json!({ "metadata": {}, "immutable": true, "data": { "k": "x".repeat(1 << 20) } });
             http::Response::builder().body(http_body_util::Full::new(bytes::Bytes::from(map.to_string())))
         });
         let client = Client::new(service, "default");
-        let (node, sources) = (NodeInfo::default(), ObjectCache::new(client.clone()));
+        let (node, sources) = (NodeInfo::default(), ObjectCache::new(client.clone(), client.clone()));
         let repeated = vec![json!({ "key": "k", "path": "a" }); 40];
         let absent = vec![json!({ "key": "absent", "path": "a" })];
         for (items, count, expected) in [(repeated, 2, "the files of"), (absent, 129, "the sources of")] {
@@ -813,8 +874,14 @@ mod tests {
             let pod = json!({ "metadata": { "uid": "u" }, "spec": { "containers": [], "volumes": volumes } });
             let (pod, root) = (serde_json::from_value(pod)?, tempfile::tempdir()?);
             let now = Timestamp::UNIX_EPOCH;
-            let content =
-                VolumeContext { pod: &pod, ips: &[], node: &node, sources: &sources, fresh: false, now };
+            let content = VolumeContext {
+                pod: &pod,
+                ips: &[],
+                node: &node,
+                sources: &sources,
+                read: Read::Update,
+                now,
+            };
             let (events, _) =
                 client::event_queue::channel(client::Recorder::new(client.clone(), "kubelet", "node"));
             let csi = Arc::new(CsiVolumes::load(root.path(), "node", client.clone(), events));
