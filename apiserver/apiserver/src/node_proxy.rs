@@ -10,7 +10,6 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue, UPGRADE};
 use http::{HeaderMap, Request, Response, StatusCode, Uri};
-use http_body_util::{BodyExt, Limited};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
@@ -118,8 +117,7 @@ pub(crate) async fn get(
     if response.status() != StatusCode::OK {
         return Err(failed(&format_args!("unexpected status {}", response.status())));
     }
-    let body = Limited::new(response.into_body(), bytes_max).collect().await;
-    Ok(body.map_err(|error| failed(&error))?.to_bytes())
+    response.into_body().read(bytes_max).await.map_err(|error| failed(&error))
 }
 
 fn dial_error(address: &NodeAddress, error: &dyn std::fmt::Display) -> ApiError {

@@ -15,7 +15,6 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, USER_AGENT};
 use http::{HeaderMap, Method, Request, Response, Uri};
-use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
 use registry::Registry;
 use serde_json::Value;
@@ -198,8 +197,8 @@ impl WebhookClient {
                 .header(USER_AGENT, "kube-apiserver-admission")
                 .body(Body::full(body))?;
             let (parts, body) = pool.client.request(request).await?.into_parts();
-            let body = Limited::new(body, config.response_bytes_max).collect().await?;
-            Ok::<_, BoxError>(Response::from_parts(parts, body.to_bytes()))
+            let body = Body::new(body).read(config.response_bytes_max).await?;
+            Ok::<_, BoxError>(Response::from_parts(parts, body))
         };
         let reason = match tokio::time::timeout(timeout, Box::pin(exchange)).await {
             Ok(Ok(response)) => return Ok(response),

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request, Uri};
-use http_body_util::{BodyExt, Limited};
 use kubeconfig::{Config, Kubeconfig};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -78,7 +77,7 @@ impl Endpoint {
         if !response.status().is_success() {
             return Err(format!("status {}", response.status()).into());
         }
-        let bytes = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await?.to_bytes();
+        let bytes = transport::Body::new(response.into_body()).read(RESPONSE_BYTES_MAX).await?;
         Ok(serde_json::from_slice(&bytes)?)
     }
 }

@@ -4,13 +4,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::task::Poll;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt};
 use http::Response;
 use http_body::Body;
-use http_body_util::{BodyExt, Limited};
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -369,7 +368,7 @@ async fn read_json<B: RequestBody, Req: DeserializeOwned>(
     ctx: &ServerContext,
     body: B,
 ) -> Result<Req, Status> {
-    let body = Limited::new(body, bytes_max(ctx)).collect().await;
-    let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?.aggregate();
-    serde_json::from_reader(body.reader()).map_err(|error| Status::invalid_argument(error.to_string()))
+    let body = transport::Body::new(body).read(bytes_max(ctx)).await;
+    let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    serde_json::from_slice(&body).map_err(|error| Status::invalid_argument(error.to_string()))
 }

@@ -4,9 +4,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 
 use crate::error::BoxError;
 
@@ -27,6 +28,21 @@ impl Body {
     /// Returns a body of known length.
     pub fn full(bytes: impl Into<Bytes>) -> Body {
         Body::new(Full::new(bytes.into()))
+    }
+
+    /// Reads the whole body, or fails if it is longer than `bytes_max`. Unlike `BodyExt::collect`, it copies each frame,
+    /// so a peer cannot multiply the memory by sending one byte at a time.
+    pub fn read(self, bytes_max: usize) -> BoxFuture<'static, Result<Bytes, BoxError>> {
+        let mut body = Body::new(Limited::new(self, bytes_max));
+        Box::pin(async move {
+            let mut content = Vec::new();
+            while let Some(frame) = body.frame().await {
+                if let Some(data) = frame?.data_ref() {
+                    content.extend_from_slice(data);
+                }
+            }
+            Ok(content.into())
+        })
     }
 }
 

@@ -1,5 +1,7 @@
 //! HTTP/1.1 and HTTP/2 on an accepted connection. The upstream counterpart is Go's `http.Server`.
 
+mod unread;
+
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,6 +16,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio_util::sync::CancellationToken;
 
+use self::unread::Backlog;
+pub use self::unread::UnreadResponses;
 use crate::{Body, Stream};
 
 /// The limit on the total size of a request's headers.
@@ -54,6 +58,8 @@ pub struct HttpServer {
     pub first_request_timeout: Option<Duration>,
     /// When canceled, connections complete the requests in progress and close.
     pub drain: CancellationToken,
+    /// The limit on complete responses that clients have not read, if there is one.
+    pub unread: Option<Arc<UnreadResponses>>,
 }
 
 impl HttpServer {
@@ -67,7 +73,12 @@ impl HttpServer {
             .max_headers(HEADERS_MAX)
             .max_buf_size(HEADER_BYTES_MAX as usize);
         options.http2().timer(TokioTimer::new()).max_header_list_size(HEADER_BYTES_MAX);
-        HttpServer { options, first_request_timeout: Some(HEADERS_TIMEOUT), drain: CancellationToken::new() }
+        HttpServer {
+            options,
+            first_request_timeout: Some(HEADERS_TIMEOUT),
+            drain: CancellationToken::new(),
+            unread: None,
+        }
     }
 
     /// Creates settings for a server that offers only HTTP/1.1. A client that speaks HTTP/2 anyway can send no request.
@@ -88,12 +99,14 @@ impl HttpServer {
     }
 
     fn serve_dyn(&self, stream: Stream, handler: Box<Handler>) -> BoxFuture<'static, ()> {
-        let HttpServer { options, first_request_timeout, drain } = self.clone();
+        let HttpServer { options, first_request_timeout, drain, unread } = self.clone();
         // A token of its own, because each poll locks it.
         let drain = drain.child_token();
         Box::pin(async move {
             let has_request = Arc::new(AtomicBool::new(false));
-            let service = Service { handler, has_request: Arc::clone(&has_request) };
+            let overflow = CancellationToken::new();
+            let backlog = unread.map(|unread| unread.open(overflow.clone()));
+            let service = Service { handler, backlog, has_request: Arc::clone(&has_request) };
             let mut connection = pin!(options.serve_connection_with_upgrades(TokioIo::new(stream), service));
             let result = tokio::select! {
                 biased;
@@ -101,6 +114,7 @@ impl HttpServer {
                     connection.as_mut().graceful_shutdown();
                     connection.await
                 }
+                () = overflow.cancelled() => Err("the client does not read its responses".into()),
                 () = silence(&has_request, first_request_timeout) => Err("no request received".into()),
                 result = connection.as_mut() => result,
             };
@@ -113,6 +127,7 @@ impl HttpServer {
 
 struct Service {
     handler: Box<Handler>,
+    backlog: Option<Arc<Backlog>>,
     has_request: Arc<AtomicBool>,
 }
 
@@ -123,7 +138,11 @@ impl hyper::service::Service<Request<Incoming>> for Service {
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         self.has_request.store(true, Ordering::Relaxed);
-        (self.handler)(request).map(Ok)
+        let mut response = (self.handler)(request);
+        if let Some(backlog) = self.backlog.clone() {
+            response = response.map(|response| response.map(|body| backlog.count(body))).boxed();
+        }
+        response.map(Ok)
     }
 }
 

@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::listener::{self, ConnectionLimits, Connections, Listener, Shutdown};
 use crate::proxy::Proxies;
-use crate::server::{Executor, HttpServer};
+use crate::server::{Executor, HttpServer, UnreadResponses};
 use crate::tls::{ClientTls, Trust};
 use crate::{Body, BoxError, Client, Connector, Error, Route, Stream};
 
@@ -255,5 +255,40 @@ async fn handlers_run_after_stop_and_until_abort() -> TestResult {
     shutdown.abort.cancel();
     server.task.await?;
     assert_eq!(client.read(&mut [0]).await?, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_the_connection_with_the_most_unread_responses_is_closed() -> TestResult {
+    let http =
+        HttpServer { unread: Some(UnreadResponses::new(1 << 20)), ..HttpServer::new(Executor::Runtime) };
+    let serve = move |stream| {
+        http.serve(stream, |_| std::future::ready(http::Response::new(Body::full(vec![0; 50_000]))).boxed())
+    };
+    let server = start(plaintext(), Shutdown::default(), serve).await?;
+    let [slow, deaf] = [(); 2].map(|()| {
+        let mut options = Client::options();
+        options.http2_only(true).http2_initial_stream_window_size(8192);
+        Client::new(Connector::new(Route::Cluster), &options)
+    });
+    let get = async |client: &Client| -> TestResult<Body> {
+        let request = Request::get(format!("http://{}/", server.address)).body(Body::default())?;
+        Ok(Body::new(client.request(request).await?.into_body()))
+    };
+    // In total, the slow client reads more than the limit.
+    for _ in 0..5 {
+        let (mut late, mut unread) = (Vec::new(), Vec::new());
+        for _ in 0..6 {
+            late.push(get(&slow).await?);
+        }
+        for _ in 0..20 {
+            unread.extend(get(&deaf).await);
+        }
+        assert!(unread.remove(0).read(usize::MAX).await.is_err());
+        for body in late {
+            assert_eq!(body.read(50_000).await?.len(), 50_000);
+        }
+    }
+    assert!(get(&slow).await?.read(49_999).await.is_err());
     Ok(())
 }
