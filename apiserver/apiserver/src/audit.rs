@@ -23,11 +23,11 @@ use registry::{Registry, Tally};
 use serde_json::{Value, json};
 
 pub(crate) use self::abandoned::AbandonedRequests;
-use self::capture::Observed;
+use self::capture::{Captured, Observed};
 pub(crate) use self::own_endpoints::Disclosure;
 pub use self::policy::{AuditPolicy, AuditPolicyError};
 use self::policy::{Level, Stage, Treatment};
-use crate::flow_control::Account;
+use crate::flow_control::{Account, Charge, Purpose};
 use crate::request::call::AuditAnnotations;
 use crate::request::info::RequestInfo;
 
@@ -37,7 +37,8 @@ const SENSITIVE_RESOURCES: [(&str, &str); 2] = [("", "secrets"), ("", "serviceac
 /// A destination for audit events.
 #[async_trait]
 pub trait AuditSink: Send + Sync + 'static {
-    /// Records one event. The response is delayed until this returns, so no request completes unaudited.
+    /// Records one event. The response is delayed until this returns, so no request completes unaudited. A sink
+    /// that has to wait encodes and drops the event first, because the decoded form can be a hundred times as large.
     async fn record(&self, event: Value);
 
     /// Returns the policy that selects the events for this sink, if one is configured.
@@ -71,10 +72,13 @@ pub(crate) struct AuditContext {
 #[derive(Clone, Debug)]
 pub(crate) struct CreatedName(pub(crate) String);
 
-/// Response extension of an upgraded connection. The request's last event is recorded when all clones are gone, so
-/// whatever serves the connection keeps one.
+/// Response extension of an upgraded connection. The request's last event is recorded and its memory is returned when
+/// all clones are gone, so whatever serves the connection keeps one.
 #[derive(Clone, Default)]
-pub(crate) struct UpgradeScope(Arc<OnceLock<StreamEnd>>);
+pub(crate) struct UpgradeScope {
+    end: Arc<OnceLock<StreamEnd>>,
+    pub(crate) memory: Arc<Mutex<Charge>>,
+}
 
 /// The state from which the events of one request are built.
 struct Trail {
@@ -169,21 +173,25 @@ impl AuditContext {
             _ if is_stream => Stage::ResponseStarted,
             _ => Stage::ResponseComplete,
         };
-        if let Some(mut event) = self.event(info, &treatment, stage, Some(&response)) {
-            let omit = treatment.omit_managed_fields;
+        if let Some(event) = self.event(info, &treatment, stage, Some(&response)) {
+            let mut bodies = Vec::new();
             let sent = Bytes::from(std::mem::take(&mut *trail.body.lock()));
             if !sent.is_empty() {
                 let options =
                     info.verb.starts_with("delete").then(|| GroupVersionKind::new("", "v1", "DeleteOptions"));
                 let sent = Some(sent).filter(|sent| sent.len() <= capture::BYTES_MAX);
-                attach(&mut event, "requestObject", sent, options.or(kind.cloned()), omit).await;
+                bodies.push(Captured {
+                    field: "requestObject",
+                    content: sent,
+                    kind: options.or(kind.cloned()),
+                });
             }
             if treatment.level == Level::RequestResponse && info.is_resource && !is_stream {
                 let (body, content) = capture::peek(std::mem::take(response.body_mut())).await;
                 *response.body_mut() = body;
-                attach(&mut event, "responseObject", content, kind.cloned(), omit).await;
+                bodies.push(Captured { field: "responseObject", content, kind: kind.cloned() });
             }
-            trail.sink.record(event).await;
+            self.record(Arc::clone(&trail.sink), event, bodies, treatment.omit_managed_fields).await;
         }
         let disclosure: Disclosure = response.extensions_mut().remove().unwrap_or_default();
         for list in &disclosure.lists {
@@ -198,7 +206,7 @@ impl AuditContext {
         {
             let (sink, registry) = (Arc::clone(&trail.sink), Arc::clone(&trail.registry));
             let end = StreamEnd { event, sink, registry, abandoned: abandoned.clone() };
-            if let Some(UpgradeScope(slot)) = response.extensions_mut().remove() {
+            if let Some(UpgradeScope { end: slot, .. }) = response.extensions_mut().remove() {
                 slot.get_or_init(|| end);
                 return response;
             }
@@ -208,6 +216,36 @@ impl AuditContext {
             return response.map(|body| Body::new(Observed { body, observe }));
         }
         response
+    }
+
+    /// Records `event` with `bodies`. They are charged to the request while it waits. Large ones are decoded in the CPU
+    /// pool, in the same step in which the sink encodes them, so only one event for each thread is in decoded form.
+    async fn record(
+        &self,
+        sink: Arc<dyn AuditSink>,
+        mut event: Value,
+        bodies: Vec<Captured>,
+        omit_managed_fields: bool,
+    ) {
+        let bytes: usize = bodies.iter().flat_map(|body| &body.content).map(Bytes::len).sum();
+        let record = async move {
+            for body in bodies {
+                body.attach(&mut event, omit_managed_fields);
+            }
+            sink.record(event).await;
+        };
+        match &self.account {
+            Some(account) if bytes > 0 => {
+                let _memory = account.overdraw(Purpose::Body, bytes);
+                let offloading = Arc::clone(account);
+                let work = async move {
+                    offloading.offload_if_large(bytes).await;
+                    record.await;
+                };
+                account.run(Box::pin(work)).await;
+            }
+            _ => record.await,
+        }
     }
 
     /// Builds the one event for a collection that a response has revealed, if the policy records `list`. The event has
@@ -300,23 +338,6 @@ impl Drop for StreamEnd {
         let (mut event, sink) = (self.event.take(), Arc::clone(&self.sink));
         event["stageTimestamp"] = json!(stamp(self.registry.now()));
         self.abandoned.finish(Box::pin(async move { sink.record(event).await }));
-    }
-}
-
-/// Adds a body to an event, or marks the event as truncated if the body is too large or cannot be decoded.
-async fn attach(
-    event: &mut Value,
-    field: &str,
-    body: Option<Bytes>,
-    kind: Option<GroupVersionKind>,
-    omit_managed_fields: bool,
-) {
-    if let Some(body) = body
-        && let Some(object) = capture::decode(body, kind, omit_managed_fields).await
-    {
-        event[field] = object;
-    } else {
-        event["annotations"]["audit.k8s.io/truncated"] = json!("true");
     }
 }
 

@@ -200,13 +200,15 @@ fn indent(json: &[u8], mut depth: usize) -> Vec<u8> {
     out
 }
 
-/// Compresses a large response with gzip. Streams other than lists are not compressed, because buffering
-/// would delay their events.
-pub(crate) async fn compressed(response: Response<Body>) -> Response<Body> {
+/// Returns whether a response is worth compressing. Streams other than lists are not, because buffering would delay
+/// their events.
+pub(crate) fn is_compressible(response: &Response<Body>) -> bool {
     let exact = http_body::Body::size_hint(response.body()).exact();
-    if exact.is_none_or(|bytes| bytes < COMPRESSED_BYTES_MIN) && !is_streamed_list(&response) {
-        return response;
-    }
+    exact.is_some_and(|bytes| bytes >= COMPRESSED_BYTES_MIN) || is_streamed_list(response)
+}
+
+/// Compresses a response with gzip.
+pub(crate) async fn compressed(response: Response<Body>) -> Response<Body> {
     let response = Mutex::new(response);
     let mut request = Request::new(());
     request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));

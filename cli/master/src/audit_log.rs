@@ -44,6 +44,7 @@ struct Sink {
 impl AuditSink for Sink {
     async fn record(&self, event: Value) {
         let mut line = event.to_string().into_bytes();
+        drop(event);
         line.push(b'\n');
         let bytes = u32::try_from(line.len()).unwrap_or(u32::MAX).min(QUEUE_BYTES);
         let enqueue = async {

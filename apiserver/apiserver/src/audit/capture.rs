@@ -64,30 +64,39 @@ pub(super) async fn peek(body: Body) -> (Body, Option<Bytes>) {
     (Body::from(content.clone()), Some(content))
 }
 
-/// Decodes a body of any supported serialization, off the runtime's threads. Protobuf is decoded as `kind`.
-pub(super) async fn decode(
-    body: Bytes,
-    kind: Option<GroupVersionKind>,
-    omit_managed_fields: bool,
-) -> Option<Value> {
-    let decode = move || {
-        let mut value = if body.starts_with(b"k8s\0") {
-            parse_protobuf(&body, &kind?).ok()?
-        } else {
-            parse_value(&body, Encoding::Json).or_else(|_| parse_value(&body, Encoding::Yaml)).ok()?
+/// A body that an event is to include.
+pub(super) struct Captured {
+    /// The field of the event.
+    pub(super) field: &'static str,
+    /// `None` if the body is too large.
+    pub(super) content: Option<Bytes>,
+    /// What protobuf is decoded as.
+    pub(super) kind: Option<GroupVersionKind>,
+}
+
+impl Captured {
+    /// Adds the body to `event`, or marks the event as truncated if the body is too large or cannot be decoded.
+    pub(super) fn attach(self, event: &mut Value, omit_managed_fields: bool) {
+        let Some(mut value) = self.decode() else {
+            event["annotations"]["audit.k8s.io/truncated"] = "true".into();
+            return;
         };
         if omit_managed_fields {
             remove_managed_fields(&mut value);
-            value
-                .get_mut("items")
-                .and_then(Value::as_array_mut)
-                .into_iter()
-                .flatten()
-                .for_each(remove_managed_fields);
+            if let Some(items) = value.get_mut("items").and_then(Value::as_array_mut) {
+                items.iter_mut().for_each(remove_managed_fields);
+            }
         }
-        Some(value)
-    };
-    tokio::task::spawn_blocking(decode).await.ok()?
+        event[self.field] = value;
+    }
+
+    fn decode(&self) -> Option<Value> {
+        let body = self.content.as_ref()?;
+        if body.starts_with(b"k8s\0") {
+            return parse_protobuf(body, self.kind.as_ref()?).ok();
+        }
+        parse_value(body, Encoding::Json).or_else(|_| parse_value(body, Encoding::Yaml)).ok()
+    }
 }
 
 fn remove_managed_fields(object: &mut Value) {

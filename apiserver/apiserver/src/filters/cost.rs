@@ -8,6 +8,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use kinds::Conversion;
 
+use crate::audit::UpgradeScope;
 use crate::backends::Backends;
 use crate::flow_control::{Account, CONNECTION_BYTES, Charge, Purpose, SMALL_BYTES};
 use crate::request::body::{BODY_BYTES_MAX, read_body};
@@ -21,8 +22,10 @@ use crate::state::ServerState;
 const MEMORY_PER_BYTE: usize = 16;
 /// The bytes that a `deletecollection` is assumed to decode at a time, since its objects are not known yet.
 const DELETE_COLLECTION_BYTES: usize = 1024 * 1024;
-/// The most that sending a shared document holds: the buffers of its connection and of gzip.
+/// The most that sending a shared document holds: the buffers of its connection.
 const DOCUMENT_BYTES_MAX: usize = 512 * 1024;
+/// Estimated memory of a gzip encoder.
+const GZIP_BYTES: usize = 384 * 1024;
 /// Estimated memory of an idle watch.
 const WATCH_BYTES: usize = 10 * 1024;
 /// Estimated memory for each byte of the query of a stream, which keeps its selectors in parsed form.
@@ -132,8 +135,31 @@ pub(super) async fn open_stream(
     call.account.charge(Purpose::Stream, base + query_bytes * MEMORY_PER_QUERY_BYTE, BODY_BYTES_MAX).await
 }
 
-/// Keeps `memory` charged until the body of `response` is dropped.
+/// Compresses a large response if its tenant can spare the memory for that.
+pub(super) async fn compressed(response: Response<Body>, account: &Account) -> Response<Body> {
+    if response::is_compressible(&response)
+        && let Some(memory) = account.charge_if_spare(Purpose::Response, GZIP_BYTES)
+    {
+        return holding(response::compressed(response).await, memory);
+    }
+    response
+}
+
+/// Charges the connection over which a request is proxied to an extension server.
+pub(super) async fn open_proxy(call: &ApiCall) -> Result<Charge, ApiError> {
+    if call.info.is_long_running() {
+        // `open_stream` has charged it.
+        return Ok(Charge::default());
+    }
+    call.account.charge(Purpose::Response, CONNECTION_BYTES, 0).await
+}
+
+/// Keeps `memory` charged until the body of `response` is dropped, or until its upgraded connection closes.
 pub(super) fn holding(response: Response<Body>, memory: Charge) -> Response<Body> {
+    if let Some(scope) = response.extensions().get::<UpgradeScope>() {
+        scope.memory.lock().merge(memory);
+        return response;
+    }
     // Unlike the other adapters, `map_err` preserves the length of the body.
     let hold = move |error| {
         let _held = &memory;

@@ -73,6 +73,12 @@ impl Holder {
         demand.take(&mut self.memory.0.lock().ledger, self)
     }
 
+    /// Charges `amounts` whether or not they fit.
+    pub(super) fn overdraw(self: &Arc<Self>, amounts: Amounts) -> Charge {
+        self.record(amounts, Amounts::default());
+        Charge { holder: Some(Arc::clone(self)), amounts }
+    }
+
     /// Queues `demand` until it fits. Dropping the receiver withdraws it.
     pub(super) fn enqueue(self: &Arc<Self>, demand: Demand) -> oneshot::Receiver<Charge> {
         let (granted, receiver) = oneshot::channel();

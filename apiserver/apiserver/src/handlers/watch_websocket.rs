@@ -9,13 +9,14 @@ use bytes::{Buf, Bytes};
 use futures::{SinkExt, StreamExt};
 use http::header::{CONNECTION, CONTENT_TYPE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE};
 use http::{Request, Response, StatusCode};
-use hyper::upgrade::OnUpgrade;
+use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use transport::BoxError;
 
@@ -68,30 +69,43 @@ async fn serve(upgrade: OnUpgrade, events: Body, is_json: bool) -> Result<(), Bo
     let mut chunks = events.into_data_stream();
     loop {
         tokio::select! {
-            // Reading also answers pings and close frames.
-            received = socket.next() => {
-                if received.transpose()?.is_none() {
-                    return Ok(());
+                    // Reading also answers pings and close frames.
+                    received = socket.next() => {
+                        if received.transpose()?.is_none() {
+                            return Ok(());
+                        }
+                        // The library would go on reading, and queue the pongs without limit.
+                        timeout(SEND_TIMEOUT, socket.flush()).await??;
+                    }
+                    chunk = chunks.next() => {
+                        let Some(mut chunk) = chunk.transpose()? else { break };
+                        while !chunk.is_empty() {
+                            let (kind, event) = take_event(&mut chunk, is_json)?;
+        timeout(SEND_TIMEOUT, send(socket.get_mut(), kind, event)).await??;
+                        }
+                    }
                 }
-            }
-            chunk = chunks.next() => {
-                let Some(mut chunk) = chunk.transpose()? else { break };
-                while !chunk.is_empty() {
-                    timeout(SEND_TIMEOUT, socket.send(take_event(&mut chunk, is_json)?)).await??;
-                }
-            }
-        }
     }
     let end = CloseFrame { code: CloseCode::Normal, reason: "".into() };
     Ok(timeout(SEND_TIMEOUT, socket.close(Some(end))).await??)
 }
 
+/// Writes one message to a connection on which the library has nothing left to send. The library would copy the event
+/// into a buffer that is not charged and never shrinks.
+async fn send(connection: &mut TokioIo<Upgraded>, kind: Data, event: Bytes) -> Result<(), BoxError> {
+    let mut head = Vec::new();
+    FrameHeader { opcode: OpCode::Data(kind), ..FrameHeader::default() }
+        .format(event.len() as u64, &mut head)?;
+    connection.write_all_buf(&mut Bytes::from(head).chain(event)).await?;
+    Ok(connection.flush().await?)
+}
+
 /// Splits off a line of JSON, or a protobuf message after its length.
-fn take_event(chunk: &mut Bytes, is_json: bool) -> Result<Message, BoxError> {
+fn take_event(chunk: &mut Bytes, is_json: bool) -> Result<(Data, Bytes), BoxError> {
     if is_json {
         let length = chunk.iter().position(|byte| *byte == b'\n').map_or(chunk.len(), |end| end + 1);
-        return Ok(Message::Text(chunk.split_to(length).try_into()?));
+        return Ok((Data::Text, chunk.split_to(length)));
     }
     let length = usize::try_from(chunk.try_get_u32()?)?;
-    Ok(Message::Binary(chunk.split_to(length.min(chunk.len()))))
+    Ok((Data::Binary, chunk.split_to(length.min(chunk.len()))))
 }

@@ -25,7 +25,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// `timeout` to read it.
 pub(crate) fn holding(
     response: Response<Body>,
-    account: Arc<Account>,
+    account: &Arc<Account>,
     timeout: Duration,
     tasks: &Tasks,
 ) -> Response<Body> {
@@ -34,16 +34,22 @@ pub(crate) fn holding(
         return response;
     }
     let (parts, rest) = response.into_parts();
-    let unsent = Unsent { bytes: Bytes::new(), rest, reader: None, _account: account };
+    let unsent = Unsent { bytes: Bytes::new(), rest, reader: None, account: Arc::clone(account) };
     let unsent = Arc::new(Mutex::new(Some(unsent)));
     let (expiring, dropped) = (Arc::downgrade(&unsent), CancellationToken::new());
     let body = Delivery { unsent, bytes_left, _timer: dropped.clone().drop_guard() };
     // A connection that cannot write does not poll its body, so the timer needs its own task.
     tasks.spawn(async move {
         dropped.run_until_cancelled(tokio::time::sleep(timeout)).await;
-        if let Some(reader) = expiring.upgrade().and_then(|unsent| unsent.lock().take()?.reader) {
+        let expired = expiring.upgrade().and_then(|unsent| unsent.lock().take());
+        let Some((reader, account)) = expired.map(|unsent| (unsent.reader, unsent.account)) else { return };
+        if let Some(reader) = reader {
             reader.wake();
         }
+        // The connection still holds the chunks that it has taken, so the request goes on counting as a small one.
+        account.release_seats();
+        account.finish_handler(Some(0));
+        dropped.cancelled().await;
     });
     Response::from_parts(parts, Body::new(body))
 }
@@ -54,7 +60,7 @@ struct Unsent {
     rest: Body,
     /// The task that last waited for `rest`.
     reader: Option<Waker>,
-    _account: Arc<Account>,
+    account: Arc<Account>,
 }
 
 struct Delivery {

@@ -168,7 +168,10 @@ pub(crate) async fn send_request(
         .header("host", "localhost")
         .header("authorization", format!("Bearer {token}"));
     if upgrade {
-        request = request.header("connection", "Upgrade").header("upgrade", "websocket");
+        request = request
+            .header("connection", "Upgrade")
+            .header("upgrade", "websocket")
+            .header("sec-websocket-key", "a2V5");
     }
     sender.send_request(request.body(Empty::<Bytes>::new()).expect("a request")).await.expect("a response")
 }

@@ -6,13 +6,15 @@ use std::mem::{replace, take};
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use http::{HeaderValue, Response};
 
 const LINKS: [&str; 8] = ["action", "background", "cite", "data", "formaction", "href", "poster", "src"];
 /// Maximum size of a buffered HTML tag. Longer tags are passed through without waiting for their end.
 const TAG_BYTES_MAX: usize = 64 * 1024;
+/// Size of the pieces in which a page is rewritten. Many links and a long proxy path can enlarge it a thousandfold.
+const PIECE_BYTES: usize = 32 * 1024;
 
 /// Prefixes the `Location` header and the links in an HTML response with `proxy`, a path without a trailing
 /// slash. Compressed bodies are left unchanged.
@@ -32,15 +34,17 @@ pub(super) fn prefix_links(proxy: String, mut response: Response<Body>) -> Respo
     response.map(|page| {
         let mut buffer = Vec::<u8>::new();
         let chunks = page.into_data_stream().map(Some).chain(stream::once(ready(None)));
-        Body::from_stream(chunks.map(move |chunk| {
-            let Some(chunk) = chunk else { return Ok(Bytes::from(take(&mut buffer))) };
+        let rewritten = chunks.map(move |chunk| {
+            let Some(chunk) = chunk else { return Ok(stream::iter([Ok(take(&mut buffer).into())]).boxed()) };
             buffer.extend_from_slice(&chunk?);
             // Buffer an incomplete tag until the next chunk arrives.
             let last = buffer.iter().rposition(|byte| matches!(byte, b'<' | b'>'));
             let open = last.filter(|at| buffer[*at] == b'<' && buffer.len() - at <= TAG_BYTES_MAX);
             let rest = buffer.split_off(open.unwrap_or(buffer.len()));
-            Ok::<Bytes, axum::Error>(rewrite(&proxy, &replace(&mut buffer, rest)).into())
-        }))
+            let pieces = rewrite(proxy.clone(), replace(&mut buffer, rest));
+            Ok::<_, axum::Error>(stream::iter(pieces.map(Ok::<Bytes, axum::Error>)).boxed())
+        });
+        Body::from_stream(rewritten.try_flatten())
     })
 }
 
@@ -48,17 +52,22 @@ fn needs_prefix(proxy: &str, link: &[u8]) -> bool {
     link.starts_with(b"/") && !link.starts_with(b"//") && !link.starts_with(proxy.as_bytes())
 }
 
-fn rewrite(proxy: &str, page: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(page.len());
-    let mut in_tag = false;
-    for (at, byte) in page.iter().enumerate() {
-        in_tag = *byte == b'<' || (in_tag && *byte != b'>');
-        if in_tag && needs_prefix(proxy, &page[at..]) && begins_link(&page[..at]) {
-            out.extend_from_slice(proxy.as_bytes());
+fn rewrite(proxy: String, page: Vec<u8>) -> impl Iterator<Item = Bytes> {
+    let (mut at, mut in_tag) = (0, false);
+    std::iter::from_fn(move || {
+        let mut out = Vec::new();
+        while out.len() < PIECE_BYTES
+            && let Some(&byte) = page.get(at)
+        {
+            in_tag = byte == b'<' || (in_tag && byte != b'>');
+            if in_tag && needs_prefix(&proxy, &page[at..]) && begins_link(&page[..at]) {
+                out.extend_from_slice(proxy.as_bytes());
+            }
+            out.push(byte);
+            at += 1;
         }
-        out.push(*byte);
-    }
-    out
+        if out.is_empty() { None } else { Some(out.into()) }
+    })
 }
 
 /// Returns whether `before` ends at the start of a URL attribute's value.
@@ -74,6 +83,14 @@ fn begins_link(before: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_prefix_is_not_repeated_in_memory() {
+        let pieces = rewrite("/p".repeat(5000), "<a src=/>".repeat(100).into());
+        let sizes: Vec<usize> = pieces.map(|piece| piece.len()).collect();
+        assert_eq!(sizes.iter().sum::<usize>(), 100 * 10_009);
+        assert!(sizes.iter().all(|size| *size < 2 * PIECE_BYTES));
+    }
 
     #[tokio::test]
     async fn absolute_links_get_the_proxy_prefix() {
