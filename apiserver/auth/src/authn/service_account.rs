@@ -1,7 +1,7 @@
 //! Bound service account tokens (KEP-1205): JWTs that any master can sign and verify, and that are valid only
 //! while the objects they are bound to exist. The upstream counterpart is `pkg/serviceaccount`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use base64::Engine;
@@ -21,6 +21,10 @@ pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// Time for which a token stays valid after its object's deletion timestamp, so that a pod can shut down.
 const DELETION_LEEWAY_SECONDS: i64 = 60;
+
+/// The number of tokens for which a key remembers that it has signed them, and the length of the longest.
+const VERIFIED_TOKENS_MAX: usize = 1024;
+const VERIFIED_TOKEN_BYTES_MAX: usize = 2048;
 
 /// The maximum token lifetime, used for tokens stored in a service account token Secret. Such a token is
 /// valid only while the Secret contains it.
@@ -132,6 +136,9 @@ struct Key {
     public: DecodingKey,
     algorithm: Algorithm,
     jwk: Jwk,
+    /// The claims of recently verified tokens, by their SHA-256. A signature takes longer to verify than a request takes to
+    /// queue or refuse, so a flood would otherwise leave no time for useful work.
+    verified: RwLock<BTreeMap<[u8; 32], Claims>>,
 }
 
 impl Key {
@@ -144,7 +151,7 @@ impl Key {
         jwk.common.key_id = key_id(&jwk.algorithm);
         jwk.common.public_key_use = Some(PublicKeyUse::Signature);
         let public = DecodingKey::from_jwk(&jwk).map_err(KeyError::Unsupported)?;
-        Ok(Key { private, public, algorithm, jwk })
+        Ok(Key { private, public, algorithm, jwk, verified: RwLock::default() })
     }
 }
 
@@ -372,14 +379,28 @@ impl TokenVerifier {
     }
 
     fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
+        let keys = self.keys.current();
+        let digest: [u8; 32] = Sha256::digest(token).into();
+        for key in keys.iter() {
+            if let Some(claims) = key.verified.read().unwrap_or_else(PoisonError::into_inner).get(&digest) {
+                return Ok(claims.clone());
+            }
+        }
         // The key ID is only a hint (RFC 7515), and there are few keys, so each is tried.
-        for key in self.keys.current().iter() {
+        for key in keys.iter() {
             // The caller checks the audience, and the validity period against the time that it was given.
             let mut validation = Validation::new(key.algorithm);
             validation.required_spec_claims.clear();
             validation.validate_exp = false;
             validation.validate_aud = false;
             if let Ok(data) = jsonwebtoken::decode::<Claims>(token, &key.public, &validation) {
+                let mut verified = key.verified.write().unwrap_or_else(PoisonError::into_inner);
+                if verified.len() >= VERIFIED_TOKENS_MAX {
+                    verified.clear();
+                }
+                if token.len() <= VERIFIED_TOKEN_BYTES_MAX {
+                    verified.insert(digest, data.claims.clone());
+                }
                 return Ok(data.claims);
             }
         }
