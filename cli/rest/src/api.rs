@@ -58,6 +58,8 @@ pub struct Direct<'a> {
     pub connect_timeout: Option<Duration>,
     /// The interval and timeout of HTTP/2 pings, which close a connection that has gone silent.
     pub ping: Option<Duration>,
+    /// Whether to ask an overloaded master to take this TLS handshake ahead of others.
+    pub is_urgent: bool,
 }
 
 /// How requests reach the server.
@@ -130,7 +132,11 @@ impl Api {
     /// Creates a client that reaches `url` over one HTTP/2 connection, and never through a proxy.
     pub fn direct(url: &str, tls: &ClientTls, direct: Direct<'_>) -> Result<Api> {
         let url = url.parse().with_context(|| format!("invalid server URL {url:?}"))?;
-        let mut connector = Connector::new(Route::Cluster).with_tls(tls.config()?);
+        let mut tls = tls.config()?;
+        if direct.is_urgent {
+            Arc::make_mut(&mut tls).alpn_protocols.push(transport::listener::URGENT_PROTOCOL.to_vec());
+        }
+        let mut connector = Connector::new(Route::Cluster).with_tls(tls);
         if let Some(timeout) = direct.connect_timeout {
             connector = connector.with_timeout(timeout);
         }

@@ -3,6 +3,7 @@
 
 mod connections;
 mod counted_stream;
+mod handshakes;
 
 use std::future::poll_fn;
 use std::io;
@@ -14,13 +15,16 @@ use component_base::Backoff;
 use futures::future::BoxFuture;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
+use rustls::server::Acceptor;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_util::sync::CancellationToken;
 
 pub use self::connections::{ConnectionLimits, ConnectionSlot, Connections};
 use self::counted_stream::CountedStream;
+use self::handshakes::Handshakes;
+pub use self::handshakes::{Pace, URGENT_PROTOCOL};
 use crate::Stream;
 use crate::sockets::{self, ListenSocket};
 
@@ -93,12 +97,14 @@ pub struct Listener {
     pub connections: Arc<Connections>,
     /// The time after which an incomplete TLS handshake is closed.
     pub handshake_timeout: Duration,
+    /// Slows down TLS handshakes while the server is behind with the clients that it has.
+    pub pace: Option<Pace>,
 }
 
 impl Listener {
     /// Creates a configuration with a handshake timeout of 10 seconds.
     pub fn new(tls: Option<TlsSource>, connections: Arc<Connections>) -> Listener {
-        Listener { tls, connections, handshake_timeout: HANDSHAKE_TIMEOUT }
+        Listener { tls, connections, handshake_timeout: HANDSHAKE_TIMEOUT, pace: None }
     }
 
     /// Runs `handler` in a task of its own for each connection to `socket`. Errors never end the loop. The future
@@ -140,6 +146,8 @@ impl Listener {
         let listener = socket.local_addr().map(|address| address.to_string()).ok();
         let mut backoff = ACCEPT_BACKOFF;
         let mut next_warning = Instant::now();
+        let handshakes = Arc::new(Handshakes::new(self.pace.clone()));
+        let mut accepted_in_batch = 0;
         loop {
             let accepted = tokio::select! {
                 accepted = poll_fn(|context| socket.poll_accept(context)) => accepted,
@@ -164,11 +172,12 @@ impl Listener {
                 continue;
             };
             let (this, stop, handler) = (self.clone(), stop.clone(), Arc::clone(handler));
+            let handshakes = Arc::clone(&handshakes);
             tasks.spawn(async move {
                 let slot = Arc::new(slot);
                 let serve = async {
                     // Boxed, or the task would keep the space of the handshake until the connection ends.
-                    let handshake = Box::pin(this.handshake(stream, address, Arc::clone(&slot)));
+                    let handshake = Box::pin(this.handshake(stream, address, Arc::clone(&slot), &handshakes));
                     match stop.run_until_cancelled(handshake).await {
                         Some(Ok(connection)) => handler(connection).await,
                         Some(Err(error)) => tracing::debug!(%address, %error, "TLS handshake failed"),
@@ -177,8 +186,12 @@ impl Listener {
                 };
                 slot.displaced.run_until_cancelled(serve).await;
             });
-            // Lets a displaced connection close its socket before the next one is accepted.
-            tokio::task::yield_now().await;
+            accepted_in_batch += 1;
+            if accepted_in_batch == self.connections.accept_batch() {
+                accepted_in_batch = 0;
+                // Lets displaced connections close their sockets before further ones are accepted.
+                tokio::task::yield_now().await;
+            }
         }
     }
 
@@ -187,12 +200,21 @@ impl Listener {
         stream: Stream,
         address: SocketAddr,
         slot: Arc<ConnectionSlot>,
+        handshakes: &Handshakes,
     ) -> io::Result<Connection> {
         let stream = CountedStream::new(stream, Arc::clone(&slot));
         let Some(tls) = &self.tls else {
             return Ok(Connection { stream: Box::new(stream), address, certificates: Vec::new(), slot });
         };
-        let handshake = TlsAcceptor::from(tls()).accept(stream);
+        let handshake = async {
+            let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let is_urgent = hello
+                .client_hello()
+                .alpn()
+                .is_some_and(|mut offered| offered.any(|name| name == URGENT_PROTOCOL));
+            handshakes.turn(address.ip(), is_urgent).await;
+            hello.into_stream(tls()).await
+        };
         let stream = tokio::time::timeout(self.handshake_timeout, handshake).await??;
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         Ok(Connection { stream: Box::new(stream), address, certificates, slot })

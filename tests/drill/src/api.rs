@@ -39,7 +39,7 @@ pub struct Api {
 impl Api {
     /// Connects to the master at `url`, without failover, and waits until it responds.
     pub async fn connect(url: &Uri, tls: &ClientTls) -> Result<Api> {
-        let direct = Direct { connect_timeout: Some(HANDSHAKE_WAIT), ping: Some(PING), token: None };
+        let direct = Direct { connect_timeout: Some(HANDSHAKE_WAIT), ping: Some(PING), ..Direct::default() };
         let mut client = rest::Api::direct(&url.to_string(), tls, direct)?;
         client.user_agent = "xebec-drill";
         client.timeout = Some(RESPONSE_WAIT);

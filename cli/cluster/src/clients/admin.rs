@@ -120,7 +120,7 @@ impl Admin {
     fn client(&self, url: &str) -> Result<Api> {
         match &self.credentials {
             Credentials::AdminCertificate(tls) => {
-                let mut api = Api::direct(url, tls, Direct::default())?;
+                let mut api = Api::direct(url, tls, Direct { is_urgent: true, ..Direct::default() })?;
                 api.response_bytes_max = RESPONSE_BYTES_MAX;
                 Ok(api)
             }

@@ -106,6 +106,13 @@ impl Connections {
         Arc::new(Connections { limits, table: Mutex::default() })
     }
 
+    /// Returns how many connections to accept before other tasks run. A busy server that took one at a time would leave
+    /// the kernel's queue full, and that drops the connections of all hosts alike. A batch is a small part of the slots,
+    /// so that a client can authenticate before it is displaced.
+    pub(super) fn accept_batch(&self) -> usize {
+        (self.limits.per_address / 64).clamp(1, 64)
+    }
+
     /// Reserves a slot for `address`, or returns `None` if its authenticated connections have reached the limit.
     pub(super) fn reserve(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionSlot> {
         let mut table = self.table.lock();

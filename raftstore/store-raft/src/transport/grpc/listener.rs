@@ -75,7 +75,7 @@ impl TonicNet {
             }
         };
         let connections = Connections::new(ConnectionLimits::new(CONNECTIONS_MAX));
-        let listener = Listener { tls, connections, handshake_timeout: HANDSHAKE_TIMEOUT };
+        let listener = Listener { tls, connections, handshake_timeout: HANDSHAKE_TIMEOUT, pace: None };
         let (net, stop) = (self.clone(), CancellationToken::new());
         let handler = move |connection| serve(net.clone(), connection).boxed();
         let task = tokio::spawn(listener.serve(socket, Shutdown::immediate(&stop), handler));
