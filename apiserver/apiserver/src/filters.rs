@@ -1,6 +1,6 @@
 //! The filter chain that every request passes through, in the order of [`FilterChain::serve`]: panic
-//! recovery, audit, authentication, impersonation, authorization, fencing, priority and fairness, timeout and cost.
-//! The upstream counterparts are `DefaultBuildHandlerChain` and `k8s.io/apiserver/pkg/endpoints/filters`.
+//! recovery, audit, authentication, impersonation, authorization, fencing, overload, priority and fairness, timeout and
+//! cost. The upstream counterparts are `DefaultBuildHandlerChain` and `k8s.io/apiserver/pkg/endpoints/filters`.
 //!
 //! Unlike upstream, a request waits for seats only once it is authorized and its body has arrived, so that neither
 //! a credential without a role nor a slow sender can occupy any.
@@ -10,6 +10,7 @@ mod authorization;
 mod cancellation;
 mod cost;
 mod fence;
+mod overload;
 mod priority_and_fairness;
 mod timeout;
 
@@ -142,13 +143,21 @@ impl FilterChain {
         let response_bytes = response::length(&response);
         let account = response.extensions_mut().remove::<Arc<Account>>();
         // Proxied responses are passed through unmodified.
-        if wants_pretty && info.subresource != "proxy" {
+        if wants_pretty
+            && !matches!(info.subresource.as_str(), "proxy" | "log")
+            && self.server.aggregator.route(&info.path).is_none()
+        {
             response = match &account {
                 Some(account) => {
                     let offloading = Arc::clone(account);
                     let indented = async move {
                         offloading.offload_if_large(response_bytes).await;
-                        response::indented(response).await
+                        let response = response::indented(response).await;
+                        // The indented copy is larger than what was charged.
+                        if !response::is_streamed_list(&response) {
+                            offloading.finish_handler(Some(response::length(&response)));
+                        }
+                        response
                     };
                     account.run(indented.boxed()).await
                 }
@@ -157,10 +166,10 @@ impl FilterChain {
         }
         if let Some(account) = account {
             let timeout = self.server.flow_control.limits.request_timeout;
-            response = response::delivery::holding(response, account, timeout, &self.server.tasks);
-        }
-        if compress {
-            response = response::compressed(response).await;
+            response = response::delivery::holding(response, &account, timeout, &self.server.tasks);
+            if compress {
+                response = cost::compressed(response, &account).await;
+            }
         }
         if let Ok(value) = HeaderValue::from_str(&audit_id) {
             response.headers_mut().insert(AUDIT_ID, value);
@@ -202,6 +211,16 @@ impl FilterChain {
         flow: &mut priority_and_fairness::Outcome,
         lifetime: &Lifetime,
     ) -> HandlerResult {
+        let (arrived, intake) = (Instant::now(), &self.server.flow_control.intake);
+        if let Some(user) = peer.refused_user(request.headers())
+            && let Some(origin) = overload::origin(&user, info)
+            && let Err(refusal) = intake.check(&origin)
+        {
+            flow.is_terminated = true;
+            audit_context.user = user;
+            audit_context.begin(info, request).await;
+            return Err(refusal);
+        }
         let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
         if let Some(OnAuthenticated(notify)) = request.extensions_mut().remove()
             && caller.name != auth::ANONYMOUS
@@ -212,13 +231,22 @@ impl FilterChain {
         let mut request = audit_context.begin(info, request).await;
         let user = authentication::impersonate(&self.server, caller, request.headers()).await?;
         audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
+        let origin = overload::origin(&user, info);
+        if let Some(origin) = &origin
+            && let Err(refusal) = intake.check(origin)
+        {
+            flow.is_terminated = true;
+            peer.remember_refusal(request.headers(), &audit_context.user);
+            return Err(refusal);
+        }
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let mut timeout = self.server.flow_control.limits.request_timeout;
         if !info.is_long_running() {
             timeout = timeout::request_timeout(&query, timeout)?;
         }
-        let deadline = Instant::now() + timeout;
-        let account = Arc::new(priority_and_fairness::open(&self.server, info, &user, timeout, flow)?);
+        let deadline = arrived + timeout;
+        let account =
+            Arc::new(priority_and_fairness::open(&self.server, info, &user, origin, timeout, flow)?);
         audit_context.account = Some(Arc::clone(&account));
         authorization::authorize(&self.server, info, &user, &query, request.headers(), audit_context).await?;
         let fence = fence::fencing_token(info, &user, request.headers())?;
@@ -242,14 +270,24 @@ impl FilterChain {
         if info.is_long_running() {
             let memory =
                 cost::open_stream(&call, is_aggregated, request.uri().query().map_or(0, str::len)).await?;
+            overload::start(&self.server, &call, 0, deadline, flow).await?;
             priority_and_fairness::acquire(&self.server, &call, timeout / 4, flow).await?;
             let result = self.handle(call, request).boxed().await;
             account.start_stream();
             return result.map(|response| cost::holding(response, memory));
         }
+        lifetime.proposals.close_at(deadline);
+        // Only the window bounds the bodies that are not charged. Other requests start once their body has arrived, so that
+        // a slow sender holds no place in it.
+        if account.is_exempt() {
+            overload::start(&self.server, &call, overload::length(request.body()), deadline, flow).await?;
+        }
         if info.is_resource && info.is_mutating() && !is_aggregated {
             let received = tokio::time::timeout_at(deadline, cost::receive(&call, request.body_mut())).await;
             received.map_err(|_| ApiError::timeout("timed out reading the request body", 0))??;
+        }
+        if !account.is_exempt() {
+            overload::start(&self.server, &call, overload::length(request.body()), deadline, flow).await?;
         }
         priority_and_fairness::acquire(&self.server, &call, timeout / 4, flow).await?;
         let timeout = deadline.saturating_duration_since(Instant::now());
@@ -263,8 +301,11 @@ impl FilterChain {
 
     async fn handle(&self, mut call: ApiCall, mut request: Request<Body>) -> HandlerResult {
         if let Some(remote) = self.server.aggregator.route(&call.info.path) {
-            return Box::pin(remote.proxy(&self.server.webhook_client, &self.server.tasks, &call, request))
-                .await;
+            // The work is the extension server's, which may be slow or call back.
+            drop(call.account.take_place());
+            let memory = cost::open_proxy(&call).await?;
+            let proxied = remote.proxy(&self.server.webhook_client, &self.server.tasks, &call, request);
+            return Ok(cost::holding(Box::pin(proxied).await?, memory));
         }
         if call.info.is_leader_watch && call.user.name != auth::ANONYMOUS {
             return Ok(self.server.announcer.watch(&self.server.tasks.stop));
@@ -286,6 +327,7 @@ impl FilterChain {
             };
         }
         request.extensions_mut().insert(Arc::clone(&call.proposals));
+        request.extensions_mut().insert(Arc::clone(&account));
         if let Some(node) = call.user.node_name() {
             request.extensions_mut().insert(CallingNode(node.to_owned()));
         }

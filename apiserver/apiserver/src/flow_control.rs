@@ -6,12 +6,17 @@
 //! Two things go beyond upstream. Memory (`ledger`, `memory`) and CPU time (`cpu`) are governed as well, and a
 //! request reaches all three through its [`Account`]. And all are divided by [tenant](tenant_of), because anyone who
 //! can create service accounts can create any number of flows. [`Limits`] holds every size.
+//!
+//! Before all that, the `intake` paces the starts of requests, and refuses those of a tenant whose queues keep growing.
 
 mod account;
 mod borrowing;
 mod cpu;
 pub(crate) mod debug;
+mod excess;
 mod flow_schema;
+mod intake;
+mod lane;
 mod ledger;
 mod limits;
 mod memory;
@@ -35,6 +40,8 @@ use serde_json::Value;
 pub(crate) use self::account::{Account, CONNECTION_BYTES, SMALL_BYTES};
 use self::cpu::CpuPool;
 pub(crate) use self::flow_schema::FlowSchema;
+use self::intake::Intake;
+pub(crate) use self::intake::{NODES, Origin, Place};
 pub(crate) use self::ledger::Purpose;
 pub use self::limits::{Limits, LimitsError};
 pub(crate) use self::memory::Charge;
@@ -68,6 +75,7 @@ struct Table {
 #[derive(Debug)]
 pub(crate) struct FlowControl {
     pub(crate) limits: Limits,
+    pub(crate) intake: Arc<Intake>,
     memory: Arc<Memory>,
     cpu: Arc<CpuPool>,
     table: RwLock<Table>,
@@ -77,10 +85,12 @@ pub(crate) struct FlowControl {
 impl FlowControl {
     /// Starts with the default configuration.
     pub(crate) fn new(limits: Limits, metrics: Arc<FlowControlMetrics>) -> FlowControl {
+        let cpu = Arc::new(CpuPool::new(limits.cpu_threads));
         let control = FlowControl {
             limits,
             memory: Arc::new(Memory::new(limits)),
-            cpu: Arc::new(CpuPool::new(limits.cpu_threads)),
+            intake: Arc::new(Intake::new(limits.api_threads, Arc::clone(&cpu), Arc::clone(&metrics))),
+            cpu,
             table: RwLock::default(),
             metrics,
         };
@@ -155,6 +165,7 @@ impl FlowControl {
         for (level, limit) in levels.iter().zip(borrowing::limits(self.limits.seats(), &claims)) {
             level.set_limit(limit);
         }
+        self.metrics.set_overload(self.intake.overload());
         self.metrics.set_memory(self.memory.shared_bytes(), self.limits.request_memory);
     }
 }

@@ -32,6 +32,8 @@ pub(crate) fn start(server: &Arc<ServerState>) {
     spawn("flow-control", Impact::Degraded, |server, task| {
         Box::pin(server.flow_control.run(&server.registry, task))
     });
+    spawn("store-shares", Impact::Warning, |server, task| Box::pin(server.registry.shares().run(task)));
+    spawn("intake", Impact::Degraded, |server, _| Box::pin(server.flow_control.intake.run()));
     spawn("encoding-cache", Impact::Warning, |server, _| Box::pin(server.encodings.expire()));
     spawn("aggregator", Impact::Degraded, |server, task| Box::pin(server.aggregator.run(task)));
     spawn("policy-type-checks", Impact::Warning, |server, _| Box::pin(check_types(&server.registry)));

@@ -1,6 +1,7 @@
 //! The HTTPS listener: its certificates and limits, and the identity of each connection. The upstream counterpart
 //! is `k8s.io/apiserver/pkg/server/secure_serving.go`.
 
+mod arrivals;
 mod client_auth;
 mod unread_body;
 
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use auth::ClientCertificate;
 use futures::future::BoxFuture;
-use http::Request;
+use http::{Request, Version};
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
@@ -17,13 +18,15 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::ResolvesServerCert;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use transport::listener::{Connection, ConnectionLimits, Connections, Listener, Shutdown};
-use transport::server::{Executor, HttpServer, Incoming};
+use transport::server::{Executor, HttpServer, Incoming, UnreadResponses};
 use transport::sockets::ListenSocket;
 
+use self::arrivals::Arrivals;
 use self::client_auth::ClientVerifier;
 use crate::filters::authentication::Peer;
 use crate::filters::{FilterChain, OnAuthenticated};
 use crate::flow_control::tenant_of;
+use crate::progress::Progress;
 use crate::tasks::Tasks;
 
 /// The number of connections that are allowed however low the open-file limit is.
@@ -110,6 +113,8 @@ pub(crate) struct Acceptor {
     tls: RwLock<Tls>,
     connections: Arc<Connections>,
     http: HttpServer,
+    arrivals: Arc<Arrivals>,
+    pub(crate) progress: Arc<Progress>,
 }
 
 /// Returns the limits for a process that may open `descriptors` files, or any number.
@@ -142,8 +147,18 @@ impl Acceptor {
     pub(crate) fn new(chain: Arc<FilterChain>, tls: Tls) -> Arc<Acceptor> {
         let (limits, descriptors) = (chain.server.flow_control.limits, getrlimit(Resource::Nofile).current);
         let connections = Connections::new(connection_limits(descriptors, limits.max_connections));
-        let http = http_server(&chain.server.tasks, limits.http2_max_streams_per_connection);
-        Arc::new(Acceptor { chain, tls: RwLock::new(tls), connections, http })
+        let mut http = http_server(&chain.server.tasks, limits.http2_max_streams_per_connection);
+        // One share has room for a response to each request that a tenant may have in progress.
+        http.unread = Some(UnreadResponses::new(limits.tenant_memory));
+        let arrivals = Arrivals::new(limits.api_threads);
+        Arc::new(Acceptor {
+            chain,
+            tls: RwLock::new(tls),
+            connections,
+            http,
+            arrivals,
+            progress: Arc::default(),
+        })
     }
 
     /// Selects the serving certificate of new connections with `resolver`.
@@ -172,12 +187,15 @@ impl Acceptor {
         let (tasks, current, serving) = (&self.chain.server.tasks, Arc::clone(self), Arc::clone(self));
         let tls = Arc::new(move || Arc::clone(&current.tls.read().config));
         let shutdown = Shutdown { stop: tasks.stop.clone(), abort: tasks.abort.clone() };
-        let listener = Listener::new(Some(tls), Arc::clone(&self.connections));
+        let mut listener = Listener::new(Some(tls), Arc::clone(&self.connections));
+        let intake = Arc::clone(&self.chain.server.flow_control.intake);
+        listener.pace = Some(Arc::new(move || Box::pin(Arc::clone(&intake).pace_handshake())));
         tasks.tracker.spawn(listener.serve(socket, shutdown, move |connection| serving.serve(connection)));
     }
 
     /// Serves requests until the client disconnects or the server stops.
     fn serve(self: &Arc<Self>, connection: Connection) -> BoxFuture<'static, ()> {
+        self.progress.count_handshake();
         let Connection { stream, address, certificates: presented, slot } = connection;
         let ((generation, certificate), now) = (self.identify(&presented), self.chain.server.registry.now());
         if let Some(user) = certificate.as_ref().and_then(|certificate| certificate.user(now).ok()) {
@@ -189,22 +207,29 @@ impl Acceptor {
             }
             slot.mark_authenticated(&tenant_of(&user));
         }
-        let verified = Mutex::new((generation, Arc::new(Peer::Tls { address, certificate })));
+        let verified = Mutex::new((generation, Arc::new(Peer::tls(address, certificate))));
         let acceptor = Arc::clone(self);
         let on_authenticated = OnAuthenticated(Arc::new(move |tenant| slot.mark_authenticated(tenant)));
-        self.http.serve(stream, move |mut request: Request<Incoming>| {
+        let reader = self.arrivals.reader();
+        let counter = Arc::clone(&reader);
+        let connection = self.http.serve(stream, move |mut request: Request<Incoming>| {
+            let unseen = (request.version() == Version::HTTP_2).then(|| counter.count());
             request.extensions_mut().insert(on_authenticated.clone());
             let mut verified = verified.lock();
             if verified.0 != acceptor.tls.read().generation {
                 let (generation, certificate) = acceptor.identify(&presented);
-                *verified = (generation, Arc::new(Peer::Tls { address, certificate }));
+                *verified = (generation, Arc::new(Peer::tls(address, certificate)));
             }
-            let (chain, peer) = (Arc::clone(&acceptor.chain), Arc::clone(&verified.1));
+            let (acceptor, peer) = (Arc::clone(&acceptor), Arc::clone(&verified.1));
             Box::pin(async move {
-                let response = unread_body::discarding(request, |request| chain.serve(&peer, request)).await;
+                drop(unseen);
+                let response =
+                    unread_body::discarding(request, |request| acceptor.chain.serve(&peer, request)).await;
+                acceptor.progress.count_response();
                 response.map(transport::Body::new)
             })
-        })
+        });
+        Box::pin(reader.pace(connection))
     }
 }
 

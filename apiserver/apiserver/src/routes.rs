@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{get, post};
 use endpoints::leader::LEADER_PATH;
+use endpoints::pressure::{CONSUMERS_MAX, Consumer, Pressure, Space};
 use endpoints::status::{Member, Replica, STATUS_PATH, Status};
 use http::header::ACCEPT;
 use http::request::Parts;
@@ -20,6 +21,7 @@ use crate::audit::Disclosure;
 use crate::backends::Backends;
 use crate::discovery::{self, Discovery};
 use crate::extension::{CallingNode, Extension, ExtensionHandler};
+use crate::flow_control::Account;
 use crate::health::{self, Probe};
 use crate::request::body::read_body;
 use crate::request::negotiate::{self, Encoding, Format};
@@ -117,7 +119,7 @@ async fn extension(handler: Arc<dyn ExtensionHandler>, request: Request<Body>) -
     let proposals: Arc<Proposals> = extensions.remove().unwrap_or_default();
     let mut disclosure = Disclosure::default();
     let reply = async {
-        let body = read_body(body, None).await?;
+        let body = read_body(body, extensions.remove::<Arc<Account>>().as_deref()).await?;
         // The handler may write to the store on its own, so all of it counts as one proposal.
         let proposal = proposals.begin()?;
         let reply = match extensions.remove() {
@@ -368,6 +370,23 @@ async fn status(State(server): Shared) -> Response<Body> {
         members,
         tasks: server.tasks.jobs.health().reports(),
         node_idle_milliseconds: server.node_activity.idle_milliseconds(),
+        pressure: Pressure {
+            space: space(server.registry.shares()),
+            backlog: server.controller_backlog.borrow().clone(),
+            overload: server.flow_control.intake.overload(),
+        },
     };
     response::value(StatusCode::OK, &json!(status), Encoding::Json)
+}
+
+/// Returns the use of the store.
+fn space(shares: &registry::shares::Shares) -> Space {
+    let (used_bytes, quota) = (shares.used_now(), shares.quota());
+    let largest = shares.largest(CONSUMERS_MAX).into_iter();
+    Space {
+        used_bytes,
+        quota_bytes: quota.unwrap_or(0),
+        full: quota.is_some_and(|quota| used_bytes >= quota),
+        largest: largest.map(|held| Consumer { name: held.name(), amount: held.bytes }).collect(),
+    }
 }

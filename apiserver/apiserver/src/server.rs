@@ -43,7 +43,9 @@ use crate::metrics::{Metrics, MetricsSource};
 use crate::node_proxy::NodeDialer;
 use crate::openapi_v2::OpenApiV2;
 use crate::openapi_v3::OpenApiV3;
+use crate::progress::Progress;
 use crate::quorum::QuorumMonitor;
+use crate::response::encoding_cache::EncodingCaches;
 use crate::state::ServerState;
 use crate::tasks::Tasks;
 use crate::webhook_client::WebhookClient;
@@ -183,9 +185,10 @@ impl ApiServer {
             readiness: Readiness::new(config.store.clone(), config.health),
             nodes: config.nodes,
             node_activity: crate::node_activity::NodeActivity::default(),
+            controller_backlog: Default::default(),
             audit: config.audit,
             tasks,
-            encodings: Arc::default(),
+            encodings: Arc::new(EncodingCaches::new(config.limits.list_cache_bytes())),
             kubelet_dials: KeyedSemaphore::new(crate::node_proxy::DIALS_MAX),
             quota_locks: KeyedSemaphore::new(1),
             has_local_path: config.has_local_path,
@@ -229,15 +232,30 @@ impl ApiServer {
         Ok(())
     }
 
+    /// Returns the count of completed work, which can be read while the server's threads are stuck.
+    pub fn progress(&self) -> Arc<Progress> {
+        Arc::clone(&self.acceptor.progress)
+    }
+
     /// Returns the bound addresses.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
+    }
+
+    /// Sets the store's quota and the limits of its history. There are none until this is called.
+    pub fn set_store_budget(&self, budget: registry::shares::Budget) {
+        self.chain.server.registry.shares().set_budget(budget);
     }
 
     /// Returns a client for a component in this process. Its requests pass through the filter chain as
     /// `identity`. This is the only way to obtain an identity without a credential.
     pub fn in_process(&self, identity: UserInfo) -> InProcess {
         InProcess { chain: Arc::clone(&self.chain), peer: Arc::new(Peer::InProcess(identity)) }
+    }
+
+    /// Returns the channel through which the controllers' backlog reaches this master's status.
+    pub fn controller_backlog(&self) -> tokio::sync::watch::Sender<Option<endpoints::pressure::Backlog>> {
+        self.chain.server.controller_backlog.clone()
     }
 
     /// Appends the metrics of `source` to `/metrics`.

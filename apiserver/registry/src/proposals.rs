@@ -3,15 +3,19 @@
 //! A proposal cannot be withdrawn: it may commit whether or not anyone still waits for it. Whoever ends a request
 //! therefore closes its ledger first, and learns from it whether there is an outcome to wait for.
 
+use std::sync::OnceLock;
+
 use apimachinery::ApiError;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// The proposals of one request.
 #[derive(Debug, Default)]
 pub struct Proposals {
     tally: Mutex<Tally>,
     finished: Notify,
+    deadline: OnceLock<Instant>,
 }
 
 /// The number of a request's proposals in each state. Those that had no effect are not counted.
@@ -42,6 +46,7 @@ impl Proposals {
     /// Registers a write that is about to be proposed. Fails with 504 if the ledger is closed.
     pub fn begin(&self) -> Result<Proposal<'_>, ApiError> {
         let mut tally = self.tally.lock();
+        tally.is_closed |= self.deadline.get().is_some_and(|deadline| Instant::now() >= *deadline);
         if tally.is_closed {
             return Err(ApiError::timeout("the request ended before the write was proposed", 0));
         }
@@ -52,6 +57,12 @@ impl Proposals {
     /// Refuses all further proposals.
     pub fn close(&self) {
         self.tally.lock().is_closed = true;
+    }
+
+    /// Refuses proposals from `deadline` on. A timer is not enough for that, because it fires late on a busy server. Only
+    /// the first call has an effect.
+    pub fn close_at(&self, deadline: Instant) {
+        self.deadline.get_or_init(|| deadline);
     }
 
     /// Returns the current counts.

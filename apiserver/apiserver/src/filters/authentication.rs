@@ -4,7 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use apimachinery::{ApiError, StatusReason};
 use auth::{AuthnError, ClientCertificate, Credentials, Impersonation, UserInfo};
-use http::HeaderMap;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 
 use crate::request::info::RequestInfo;
 use crate::state::ServerState;
@@ -19,12 +21,34 @@ pub(crate) enum Peer {
         address: SocketAddr,
         /// Client certificate, with the result of verifying its chain.
         certificate: Option<ClientCertificate>,
+        /// The `Authorization` header of a request that was refused as excess, and its user.
+        refused: Mutex<Option<Box<(HeaderValue, UserInfo)>>>,
     },
     /// A component in this process, with the identity assigned to it at startup.
     InProcess(UserInfo),
 }
 
 impl Peer {
+    pub(crate) fn tls(address: SocketAddr, certificate: Option<ClientCertificate>) -> Peer {
+        Peer::Tls { address, certificate, refused: Mutex::default() }
+    }
+
+    /// Notes that a request with `headers` was authenticated as `user` and then refused as excess.
+    pub(super) fn remember_refusal(&self, headers: &HeaderMap, user: &UserInfo) {
+        if let (Peer::Tls { refused, .. }, Some(token)) = (self, headers.get(AUTHORIZATION)) {
+            *refused.lock() = Some(Box::new((token.clone(), user.clone())));
+        }
+    }
+
+    /// Returns the user who had the token in `headers` when it was last refused. Verifying a token costs several times
+    /// what a refusal does. The token may have been revoked since, so the result must only be used to refuse.
+    pub(super) fn refused_user(&self, headers: &HeaderMap) -> Option<UserInfo> {
+        let Peer::Tls { refused, .. } = self else { return None };
+        let refused = refused.lock();
+        let (token, user) = refused.as_deref()?;
+        (headers.get(AUTHORIZATION) == Some(token)).then(|| user.clone())
+    }
+
     pub(super) fn ip(&self) -> Option<IpAddr> {
         match self {
             Peer::Tls { address, .. } => Some(address.ip()),
@@ -42,9 +66,9 @@ pub(super) async fn authenticate(
 ) -> Result<UserInfo, ApiError> {
     let (address, certificate) = match peer {
         Peer::InProcess(user) => return Ok(user.clone()),
-        Peer::Tls { address, certificate } => (address, certificate),
+        Peer::Tls { address, certificate, .. } => (address, certificate),
     };
-    let authorization = headers.get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let bearer_token = authorization.and_then(auth::bearer_token);
     let credentials = Credentials { certificate: certificate.as_ref(), bearer_token, path: &info.path };
     match server.authenticator.authenticate(&credentials, server.registry.now()).await {
@@ -92,8 +116,6 @@ fn impersonation_headers(headers: &HeaderMap) -> Result<Vec<(&str, &str)>, ApiEr
 
 #[cfg(test)]
 mod tests {
-    use http::HeaderValue;
-
     use super::*;
 
     #[test]

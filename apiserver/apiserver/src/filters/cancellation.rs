@@ -67,7 +67,9 @@ impl Lifetime {
         timeout: Duration,
         mut work: BoxFuture<'_, HandlerResult>,
     ) -> HandlerResult {
-        if let Ok(result) = tokio::time::timeout(timeout, &mut work).await {
+        if !timeout.is_zero()
+            && let Ok(result) = tokio::time::timeout(timeout, &mut work).await
+        {
             return result;
         }
         let result = self.complete_writes(server, info, work).await;

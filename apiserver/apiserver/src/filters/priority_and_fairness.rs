@@ -12,7 +12,7 @@ use registry::keys;
 use store_api::Range;
 
 use super::fence::FENCED_USERS;
-use crate::flow_control::{Account, Class, Owner, Request};
+use crate::flow_control::{Account, Class, Origin, Owner, Request};
 use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
 use crate::request::query::Query;
@@ -57,13 +57,14 @@ pub(super) fn open(
     server: &ServerState,
     info: &RequestInfo,
     user: &UserInfo,
+    origin: Option<Origin>,
     timeout: Duration,
     outcome: &mut Outcome,
 ) -> Result<Account, ApiError> {
     let class = outcome.class.insert(server.flow_control.classify(user, info));
     let is_probe = auth::is_open_to_anonymous(&info.path) && !info.is_long_running();
     let is_exempt = class.level.is_exempt() || is_component(user) || is_probe;
-    let account = Account::open(&server.flow_control, Owner::of(user), is_exempt, timeout);
+    let account = Account::open(&server.flow_control, Owner::of(user), origin, is_exempt, timeout);
     outcome.is_terminated = account.is_err();
     account
 }
@@ -101,21 +102,21 @@ pub(super) async fn acquire(
         arrived: server.registry.now(),
     };
     outcome.is_terminated = true;
-    let mut ticket = level.enqueue(request, info.is_mutating())?;
-    outcome.waited = ticket.wait(limit).await?;
+    let mut ticket = level.enqueue(request, info.is_mutating()).inspect_err(|_| account.count_refused())?;
+    outcome.waited += account.queue_for(ticket.wait(limit)).await?;
     outcome.is_terminated = false;
     account.hold_seats(ticket);
     Ok(())
 }
 
 /// Returns whether `user` is the scheduler or the controllers.
-fn is_component(user: &UserInfo) -> bool {
+pub(super) fn is_component(user: &UserInfo) -> bool {
     FENCED_USERS.contains(&user.name.as_str())
 }
 
 /// Of the long-running requests only watches take seats, while they start. Neither do the paths that need no
 /// credential, since nodes find the leader lease holder through one of them.
-fn takes_seats(info: &RequestInfo) -> bool {
+pub(super) fn takes_seats(info: &RequestInfo) -> bool {
     info.verb == "watch" || !(info.is_long_running() || auth::is_open_to_anonymous(&info.path))
 }
 

@@ -1,7 +1,7 @@
 //! The seats, memory and CPU time of one request. There is no upstream counterpart.
 //!
 //! Requests cannot deadlock over these, because of what a request may hold while it waits:
-//! - For seats it waits with its body only.
+//! - For its start and for seats it waits with its body only. It leaves its tenant's window when it returns its seats.
 //! - For memory it waits without seats and without decoded objects. A handler that finds that it needs more fails,
 //!   and is run again once the memory has been granted. See [`Account::wait_for_shortfall`].
 //! - For a webhook it waits without seats and threads, and its objects count as [`Purpose::Webhook`], which leaves
@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use super::FlowControl;
 use super::cpu;
+use super::intake::{Intake, Origin, Place};
 use super::ledger::{Amounts, Exceeded, Purpose};
 use super::memory::{Charge, Demand, Holder};
 use super::owner::{Owner, too_many_requests};
@@ -43,6 +44,9 @@ pub(crate) struct Account {
     /// The longest wait for memory.
     patience: Duration,
     rejected: Counter,
+    intake: Arc<Intake>,
+    /// `None` if the request bypasses the intake.
+    origin: Option<Origin>,
     cpu: Arc<cpu::Client>,
     state: Mutex<State>,
     /// Time spent waiting for admission webhooks, which does not count against the service level.
@@ -51,6 +55,7 @@ pub(crate) struct Account {
 
 #[derive(Debug)]
 struct State {
+    place: Option<Place>,
     seats: Option<Ticket>,
     /// The request itself, its body, its decoded objects and its response.
     held: Charge,
@@ -66,12 +71,18 @@ impl Account {
     pub(crate) fn open(
         control: &FlowControl,
         owner: Owner,
+        origin: Option<Origin>,
         is_exempt: bool,
         timeout: Duration,
     ) -> Result<Account, ApiError> {
         let holder = Holder { memory: Arc::clone(&control.memory), owner: owner.clone() };
-        let state =
-            State { seats: None, held: Charge::default(), objects: Purpose::Objects, shortfall: None };
+        let state = State {
+            place: None,
+            seats: None,
+            held: Charge::default(),
+            objects: Purpose::Objects,
+            shortfall: None,
+        };
         let mut account = Account {
             cpu: Arc::new(cpu::Client::new(Arc::clone(&control.cpu), owner.clone(), !is_exempt)),
             owner,
@@ -79,12 +90,53 @@ impl Account {
             charge_max: control.limits.tenant_memory / 4,
             patience: timeout / 2,
             rejected: control.metrics.over_budget.clone(),
+            intake: Arc::clone(&control.intake),
+            origin,
             state: Mutex::new(state),
             in_webhooks: Mutex::default(),
         };
-        let held = account.try_take(Demand::exactly(Amounts::REQUEST));
+        let held =
+            account.try_take(Demand::exactly(Amounts::REQUEST)).inspect_err(|_| account.count_refused());
         account.state.get_mut().held = held.map_err(|exceeded| account.reject(exceeded))?;
         Ok(account)
+    }
+
+    /// Returns whether the request is not charged for memory.
+    pub(crate) fn is_exempt(&self) -> bool {
+        self.holder.is_none()
+    }
+
+    /// Waits for a place of `cost` in the tenant's window. Fails with 429 if the request is excess.
+    pub(crate) async fn start(&self, cost: usize) -> Result<(), ApiError> {
+        if let Some(origin) = &self.origin {
+            let place = self.intake.start(origin, cost).await?;
+            self.state.lock().place = Some(place);
+        }
+        Ok(())
+    }
+
+    /// Hands over the request's place in its tenant's window, which it would otherwise return with its seats.
+    pub(crate) fn take_place(&self) -> Option<Place> {
+        self.state.lock().place.take()
+    }
+
+    /// Awaits a `grant` of seats or memory as a part of the tenant's queue, so that the wait ends with 429 if the request
+    /// turns out to be excess.
+    pub(crate) async fn queue_for<T>(
+        &self,
+        grant: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        match &self.origin {
+            Some(origin) => self.intake.queue_for(origin, grant).await,
+            None => grant.await,
+        }
+    }
+
+    /// Tells the intake that a full queue has refused the request.
+    pub(crate) fn count_refused(&self) {
+        if let Some(origin) = &self.origin {
+            self.intake.count_refused(origin);
+        }
     }
 
     /// Runs `work` on the request's behalf. It starts on the calling task, and moves to the CPU pool once it calls
@@ -114,13 +166,16 @@ impl Account {
 
     /// Returns the seats before the request completes.
     pub(crate) fn release_seats(&self) {
-        self.state.lock().seats = None;
+        let mut state = self.state.lock();
+        state.seats = None;
+        state.place = None;
     }
 
     /// Returns the seats of a long-running request that has started, and stops counting it as in progress.
     pub(crate) fn start_stream(&self) {
         let mut state = self.state.lock();
         state.seats = None;
+        state.place = None;
         state.held = Charge::default();
     }
 
@@ -142,6 +197,15 @@ impl Account {
         let demand =
             Demand { amounts: Amounts::of(purpose, bytes), headroom: Amounts::of(purpose, self.charge_max) };
         self.try_take(demand).ok()
+    }
+
+    /// Charges `bytes` whatever the limits say, for memory that a request needs when it can no longer be rejected. The
+    /// tenant's next requests wait instead.
+    pub(crate) fn overdraw(&self, purpose: Purpose, bytes: usize) -> Charge {
+        match &self.holder {
+            Some(holder) if bytes > SMALL_BYTES => holder.overdraw(Amounts::of(purpose, bytes)),
+            _ => Charge::default(),
+        }
     }
 
     /// Keeps the charge for a body or a response for as long as that is needed.
@@ -179,6 +243,7 @@ impl Account {
     pub(crate) fn enter_webhook(&self) -> Result<(), ApiError> {
         let mut state = self.state.lock();
         state.seats = None;
+        state.place = None;
         if state.objects == Purpose::Webhook {
             return Ok(());
         }
@@ -200,7 +265,9 @@ impl Account {
             state.held.set(kept);
             needed.minus(kept)
         };
-        let granted = self.take(Demand::exactly(needed)).await?;
+        let grant = Box::pin(self.take(Demand::exactly(needed)));
+        // A queue behind a slow webhook says nothing about this server's load.
+        let granted = if needed[Purpose::Webhook] > 0 { grant.await? } else { self.queue_for(grant).await? };
         let mut state = self.state.lock();
         state.held.merge(granted);
         if needed[Purpose::Webhook] > 0 {

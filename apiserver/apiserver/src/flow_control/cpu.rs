@@ -52,6 +52,11 @@ impl CpuPool {
         CpuPool(RwLock::new(Queue { threads, running: 0, tenants: HashMap::new() }))
     }
 
+    /// Returns whether work of `tenant` waits for a turn.
+    pub(super) fn has_waiters(&self, tenant: &str) -> bool {
+        self.0.read().tenants.get(tenant).is_some_and(|tenant| !tenant.users.is_empty())
+    }
+
     /// Hands out the turns that are available.
     fn dispatch(self: &Arc<Self>) {
         loop {

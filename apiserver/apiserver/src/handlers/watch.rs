@@ -20,7 +20,7 @@ use registry::{ApiWatch, ListOptions, ReadAt, WatchEvent};
 use store_api::Revision;
 use tokio::time::Instant;
 
-use crate::flow_control::{Account, Charge, Purpose};
+use crate::flow_control::{Account, Charge, Place, Purpose, SMALL_BYTES};
 use crate::handlers::scope::ResourceRequest;
 use crate::handlers::{get, history};
 use crate::metrics::{GaugeGuard, Metrics};
@@ -107,6 +107,8 @@ struct Source {
     /// The initial objects, if the watch does not hold them.
     paged: Option<Items>,
     initial_memory: Option<Charge>,
+    /// Sending many initial objects is as much work as a list, so the watch stays in its tenant's window until then.
+    place: Option<Place>,
     expiry: Option<BoxFuture<'static, ApiError>>,
 }
 
@@ -118,7 +120,8 @@ impl Source {
     ) -> Result<Source, ApiError> {
         let (account, size) = (&resource.call.account, Size::of(watch.initial_sizes()));
         if let Some(memory) = account.charge_if_spare(Purpose::Stream, size.total) {
-            return Ok(Source { watch, paged: None, initial_memory: Some(memory), expiry: None });
+            let place = if size.total > SMALL_BYTES { account.take_place() } else { None };
+            return Ok(Source { watch, place, paged: None, initial_memory: Some(memory), expiry: None });
         }
         let at = ReadAt::Exact(watch.skip_initial());
         let options =
@@ -127,7 +130,13 @@ impl Source {
             Items::paged(&resource.server.registry, resource.kind, resource.namespace(), options, size);
         // The headroom is for the events, without which no watch would get through its page.
         let memory = account.charge(Purpose::Stream, size.page().min(size.total), BODY_BYTES_MAX).await?;
-        Ok(Source { watch, paged: Some(paged), initial_memory: Some(memory), expiry: None })
+        Ok(Source {
+            watch,
+            place: account.take_place(),
+            paged: Some(paged),
+            initial_memory: Some(memory),
+            expiry: None,
+        })
     }
 
     async fn next(&mut self) -> Option<Result<WatchEvent, ApiError>> {
@@ -143,6 +152,7 @@ impl Source {
             return Some(event);
         }
         self.initial_memory = None;
+        self.place = None;
         let Some(expiry) = &mut self.expiry else { return self.watch.next().await };
         tokio::select! {
             biased;

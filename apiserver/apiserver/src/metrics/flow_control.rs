@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use endpoints::pressure::Overload;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -51,6 +52,11 @@ impl Phase {
 pub(crate) struct FlowControlMetrics {
     /// Requests rejected for lack of memory, or because their tenant had too many.
     pub(crate) over_budget: Counter,
+    /// Requests refused because their tenant was in excess.
+    pub(crate) shed: Counter,
+    overloaded: Gauge,
+    /// It has a series only for the few tenants in the current report.
+    overload_requests: Family<Labels, Gauge>,
     /// The bytes that count against the total memory, and that total.
     memory: [Gauge; 2],
     waiting: Phase,
@@ -72,6 +78,12 @@ impl FlowControlMetrics {
     pub(super) fn new(registry: &mut Registry) -> FlowControlMetrics {
         let help = "Requests rejected for lack of memory, or because their tenant had too many";
         let over_budget = registered(registry, "apiserver_rejected_requests", help, Counter::default());
+        let help = "Requests refused because their tenant kept sending more than could be served";
+        let shed = registered(registry, "xebec_overload_refused_requests", help, Counter::default());
+        let help = "1 while requests are refused or keep being delayed because of overload";
+        let overloaded = registered(registry, "xebec_overloaded", help, Gauge::default());
+        let help = "Waiting and refused requests of the tenants that cause the current overload";
+        let overload_requests = registered(registry, "xebec_overload_requests", help, Family::default());
         let memory = [
             (
                 "xebec_request_memory_bytes",
@@ -110,6 +122,9 @@ impl FlowControlMetrics {
         ];
         FlowControlMetrics {
             over_budget,
+            shed,
+            overloaded,
+            overload_requests,
             memory,
             waiting,
             executing,
@@ -120,6 +135,19 @@ impl FlowControlMetrics {
             estimated_seats,
             limits: limits.map(&mut gauges),
             demand: demand.map(&mut gauges),
+        }
+    }
+
+    /// Replaces the report of overload.
+    pub(crate) fn set_overload(&self, overload: Option<Overload>) {
+        self.overloaded.set(overload.is_some().into());
+        self.overload_requests.clear();
+        for client in overload.unwrap_or_default().clients {
+            // The encoder does not escape label values, and a user's name may contain anything.
+            let labels = vec![("tenant", client.name.replace(['"', '\\', '\n'], "_"))];
+            self.overload_requests
+                .get_or_create(&labels)
+                .set(i64::try_from(client.amount).unwrap_or(i64::MAX));
         }
     }
 

@@ -37,7 +37,8 @@ pub(crate) async fn read_body(mut body: Body, account: Option<&Account>) -> Resu
             // As in the banker's algorithm, a body grows only while its rest would fit too. Otherwise partial bodies
             // could fill the share and wait for each other. Twice the rest allows for other charges in the meantime.
             let headroom = 2 * length_max.saturating_sub(length);
-            account.keep(account.charge(Purpose::Body, data.len(), headroom).await?);
+            let grant = Box::pin(account.charge(Purpose::Body, data.len(), headroom));
+            account.keep(account.queue_for(grant).await?);
         }
         // A handler reads a body that has been received already, in one piece.
         if account.is_none() && declared == Some(data.len()) {

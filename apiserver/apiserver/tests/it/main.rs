@@ -2,8 +2,10 @@
 
 mod allocations;
 mod api;
+mod full_store;
 mod gate;
 mod https_server;
+mod shedding;
 mod store;
 
 mod admission_policies;
@@ -12,6 +14,7 @@ mod audit;
 mod audit_policy;
 mod authorization;
 mod bootstrap;
+mod buffers;
 mod cancellation;
 mod client_certificates;
 mod conversion;
@@ -42,6 +45,7 @@ mod quota;
 mod selector_index;
 mod services;
 mod shared_encodings;
+mod shares;
 mod watches;
 mod webhooks;
 mod workers;
