@@ -3,12 +3,15 @@
 //! lease then expires. [`lease_duties::watchdog`] has the rules.
 //!
 //! The master is not restarted, because its store member still counts toward the quorum. Overload does not count
-//! as a failure: `/livez` is exempt from flow control, and any response within [`UNRESPONSIVE_TIME`] will do.
+//! as a failure: `/livez` is exempt from flow control, and if the probe is lost in a flood anyway, responses to other
+//! clients will do.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use apiserver::Progress;
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::pki::cluster_cas::api_bundle;
 use component_base::{Health, Impact, Job, Task, Tasks};
@@ -34,12 +37,17 @@ const HANDOVER: Job = Job::new(
 );
 
 /// Starts the watchdog on the current runtime, which must not be the API server's.
-pub(crate) fn start(config: &MasterConfig, store: Client, tasks: &Tasks) -> Result<()> {
+pub(crate) fn start(
+    config: &MasterConfig,
+    store: Client,
+    progress: Arc<Progress>,
+    tasks: &Tasks,
+) -> Result<()> {
     let prober = Prober::new(api_bundle(&config.pki)?);
     // A response at any address will do, so that a routing problem is not mistaken for a frozen server.
     let listeners = config.api_addresses.iter().map(|address| format!("https://{address}"));
     let urls = listeners.chain([config.member.client_url.clone()]).collect();
-    let master = LocalMaster { store, prober, urls, health: tasks.health().clone() };
+    let master = LocalMaster { store, progress, prober, urls, health: tasks.health().clone() };
     tasks.spawn(JOB, move |_| watch(master.clone(), master.health.register(HANDOVER)));
     Ok(())
 }
@@ -57,10 +65,10 @@ async fn watch(master: LocalMaster, handover: Task) {
             watchdog.observe_follower();
             continue;
         }
-        let condition = match timeout(UNRESPONSIVE_TIME, master.responds()).await {
-            Ok(true) if master.jobs_run() => Condition::Working,
-            Ok(true) => Condition::JobFailing,
-            _ => Condition::Unresponsive,
+        let condition = match master.is_serving().await {
+            true if master.jobs_run() => Condition::Working,
+            true => Condition::JobFailing,
+            false => Condition::Unresponsive,
         };
         let Some(cause) = watchdog.observe_leader(condition, started, origin.elapsed()) else { continue };
         let peers = master.peers().await;
@@ -83,6 +91,7 @@ async fn watch(master: LocalMaster, handover: Task) {
 #[derive(Clone)]
 struct LocalMaster {
     store: Client,
+    progress: Arc<Progress>,
     prober: Prober,
     urls: BTreeSet<String>,
     health: Health,
@@ -105,6 +114,18 @@ impl LocalMaster {
 
     fn leads(&self) -> bool {
         self.store.status().role == MemberRole::Leader
+    }
+
+    /// Returns whether the local API server responds to a probe or to other clients, within [`UNRESPONSIVE_TIME`].
+    async fn is_serving(&self) -> bool {
+        let steps = self.progress.steps();
+        match timeout(UNRESPONSIVE_TIME, self.responds()).await {
+            Ok(true) => return true,
+            // A listener at its limit closes the connection at once, which leaves no time to see progress.
+            Ok(false) => sleep(PROBE_INTERVAL).await,
+            Err(_) => {}
+        }
+        self.progress.steps() > steps
     }
 
     /// Returns whether the local API server responds. May never complete.

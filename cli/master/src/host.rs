@@ -54,6 +54,11 @@ pub trait MasterHost: Send + Sync {
     -> io::Result<ControllerProcess>;
     /// Returns the anonymous resident memory of a process in bytes, if it is known.
     fn memory_of(&self, pid: Pid) -> Option<u64>;
+    /// Returns the total time for which a controller process and the threads that serve it have been ready to run but had
+    /// no CPU. It is zero if the host cannot tell.
+    fn starvation_of(&self, _pid: Pid) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// A started controller process.

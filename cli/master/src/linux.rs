@@ -8,6 +8,7 @@ mod virtual_ip;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use apiserver::AuditSink;
@@ -149,5 +150,9 @@ impl MasterHost for Linux {
 
     fn memory_of(&self, pid: Pid) -> Option<u64> {
         controller_process::memory_of(pid)
+    }
+
+    fn starvation_of(&self, pid: Pid) -> Duration {
+        controller_process::starvation_of(pid)
     }
 }

@@ -20,6 +20,7 @@ use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::dynamic_certificate::ServingCertificates;
 use cluster::pki::reloading;
 use cluster::{files, systemd};
+use component_base::host::Host;
 use component_base::{Health, Tasks};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
@@ -35,11 +36,12 @@ use crate::flags::identity::IdentityArgs;
 use crate::flags::limits::LimitArgs;
 use crate::host::MasterHost;
 use crate::loopback::Loopback;
+use crate::memory_budget::MemoryBudget;
 use crate::readiness;
 use crate::secrets_encryption::SecretsEncryption;
 use crate::standalone::{self, StandaloneArgs};
 use crate::succession::Lineage;
-use crate::{agents, api_watchdog, clock, fence_monitor, history_expiry, virtual_ip};
+use crate::{agents, api_watchdog, capacity, clock, fence_monitor, history_expiry, virtual_ip};
 
 /// Run a master: create a cluster, join one, or start again on existing data.
 ///
@@ -63,8 +65,8 @@ pub struct MasterArgs {
     /// Renewed files are picked up without a restart.
     #[arg(long, value_name = "CERT,KEY")]
     tls_sni_cert_key: Vec<String>,
-    /// Memory in MiB above which the process of the scheduler and the controllers is restarted [default: a
-    /// quarter of the usable memory, at least 512].
+    /// Memory in MiB above which the process of the scheduler and the controllers is restarted [default: half
+    /// of the usable memory, at least 256].
     #[arg(long, value_name = "MIB", env = "XEBEC_CONTROLLER_MEMORY_LIMIT", value_parser = clap::value_parser!(u64).range(1..))]
     controller_memory_limit: Option<u64>,
     #[command(flatten)]
@@ -163,6 +165,33 @@ async fn finish_startup(
     std::future::pending().await
 }
 
+/// Starts the store's member, unless it would join a cluster that does not fit into its memory.
+async fn start_store(
+    host: &dyn MasterHost,
+    config: &MasterConfig,
+    args: &MasterArgs,
+    budget: &MemoryBudget,
+) -> Result<Store> {
+    let set_sizes = |builder| match host.resident_history_bytes() {
+        Some(bytes) => budget.apply(builder).resident_history_bytes(bytes),
+        None => budget.apply(builder),
+    };
+    let mut starting = Box::pin(wiped_master_rejoin::start_member(config, &args.timeouts, &set_sizes));
+    let check = Box::pin(capacity::check_cluster_fits(config, budget));
+    if config.has_data() {
+        // A member must try to start, or a cluster that exceeds a new quota could not be emptied. It gives the reason
+        // while it loads, in case it is killed.
+        tokio::select! {
+            biased;
+            started = &mut starting => return started,
+            Err(error) = check => tracing::error!(%error, "starting anyway, because this master is a member already"),
+        }
+    } else {
+        check.await?;
+    }
+    starting.await
+}
+
 async fn run_components(
     host: Arc<dyn MasterHost>,
     config: &MasterConfig,
@@ -170,6 +199,14 @@ async fn run_components(
     is_first_start: bool,
 ) -> Result<Ending> {
     let limits = args.limits.resolve(host.size())?;
+    // The masters of `xebec up` share one host.
+    let masters_on_host = if args.config.is_some() { config.members.len().max(1) as u64 } else { 1 };
+    let own_part = Host { memory_bytes: host.size().memory_bytes / masters_on_host, ..host.size() };
+    let budget = MemoryBudget::new(
+        own_part.memory_bytes,
+        &args.limits.resolve(own_part).unwrap_or(limits),
+        &args.history,
+    );
     let store_runtime = host.store_runtime();
     let health = Health::default();
     // The groups of jobs, in the order in which they stop: the node needs the controllers to shut down its pods, and
@@ -190,12 +227,7 @@ async fn run_components(
         allowed = Box::pin(lineage.wait_until_may_serve()) => allowed?,
         () = &mut stop_request => return Ok(Ending::Stopped),
     }
-    let starting = wiped_master_rejoin::start_member(
-        config,
-        &args.timeouts,
-        &args.history,
-        host.resident_history_bytes(),
-    );
+    let starting = start_store(&*host, config, args, &budget);
     let store = tokio::select! {
         started = TokioContext::new(starting, store_runtime.clone()) => started?,
         // Startup blocks while a master with no data waits for its peers.
@@ -214,6 +246,7 @@ async fn run_components(
         lineage: lineage.clone(),
     };
     let server = Arc::new(start_api_server(config, &store, dependencies, limits).await?);
+    capacity::start(&config.member.name, budget.clone(), store.client(), server.clone(), &jobs);
     let _cas = follow_cas(server.clone(), &config.pki)?;
     server.publish_flags(args.published_flags.clone());
     server.set_certificate_resolver(ServingCertificates::load(&config.dir, &args.tls_sni_cert_key)?);
@@ -232,7 +265,7 @@ async fn run_components(
     let settings = agents::Settings {
         master: config.clone(),
         node_monitor_grace: args.nodes.node_monitor_grace_period,
-        memory_limit: memory_limit.unwrap_or_else(|| agents::default_memory_limit(host.size())),
+        memory_limit: memory_limit.unwrap_or(budget.controller_bytes),
     };
     backups.start(host.clone(), config.clone(), &jobs)?;
     encryption.start(&jobs)?;
@@ -248,7 +281,7 @@ async fn run_components(
     {
         // The watchdog must keep running when the API server's threads do not.
         let _runtime = store_runtime.enter();
-        api_watchdog::start(config, store.client(), &jobs)?;
+        api_watchdog::start(config, store.client(), server.progress(), &jobs)?;
     }
     let mut is_superseded = false;
     let exit = tokio::select! {

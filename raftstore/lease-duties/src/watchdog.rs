@@ -24,6 +24,15 @@ const PROBATION: Duration = Duration::from_secs(60);
 /// The time for which a master that gave up the lease over a failing job refuses to be handed it for that reason.
 const HOLD_OFF: Backoff = Backoff::new(Duration::from_secs(600), Duration::from_secs(2 * 3600));
 
+/// Starvation makes a silent controller process count as hung at most this many times later.
+const STARVATION_FACTOR_MAX: u32 = 20;
+
+/// Returns the part of the controller process's `silence` that suggests a hang, if it was `starved` of CPU time for some
+/// of it. Starvation does not count, because the load that causes it would follow the lease.
+pub fn unexplained_silence(silence: Duration, starved: Duration) -> Duration {
+    silence.saturating_sub(starved).max(silence / STARVATION_FACTOR_MAX)
+}
+
 /// The result of one check of a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
@@ -247,6 +256,13 @@ mod tests {
         ] {
             assert_eq!(transfers(faults, HOUR / 2), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn starvation_excuses_silence_but_not_forever() {
+        let seconds = Duration::from_secs;
+        let counted = [0, 90, 200].map(|starved| unexplained_silence(seconds(100), seconds(starved)));
+        assert_eq!(counted, [100, 10, 5].map(seconds));
     }
 
     #[test]

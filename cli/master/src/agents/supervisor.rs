@@ -12,6 +12,7 @@ use cluster::pki::x509::CertKeyPair;
 use component_base::health::Stall;
 use component_base::process::{Child, KILL_TIMEOUT, Pid, Program, Restart, supervise};
 use component_base::{Backoff, Impact, Job, Task};
+use lease_duties::watchdog::unexplained_silence;
 use store::{Consistency, StoreHandle};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -31,12 +32,15 @@ pub(super) const JOB: Job = Job::new(
 const START_POLL: Duration = Duration::from_millis(100);
 /// Between two checks, only the process's `RLIMIT_DATA` bounds its memory.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of consecutive checks without a heartbeat after which the process is reported as stalled: 5 s.
+/// The number of consecutive checks without a heartbeat after which one is overdue. From then on, the time in which the
+/// process waits for a CPU does not count toward the following limits.
+const SILENT_CHECKS_OVERDUE: u32 = 3;
+/// The number after which the process is reported as stalled: 5 s.
 const SILENT_CHECKS_STALLED: u32 = 10;
 /// The number after which it is killed: 15 s. Counting checks rather than time keeps a master that was itself paused
 /// from blaming its child.
 const SILENT_CHECKS_KILLED: u32 = 30;
-/// A starved process is silent too, and a restart only adds to its work. The number therefore doubles after each such
+/// A very busy process is silent too, and a restart only adds to its work. The number therefore doubles after each such
 /// kill for which no object is to blame, up to two minutes. A healthier master takes the lease long before.
 const SILENT_CHECKS_MAX: u32 = 240;
 /// The number of heartbeats that show a process to work. The first is sent before it has seen any object.
@@ -125,6 +129,7 @@ impl Program for Controllers {
     async fn monitor(&mut self, pid: Pid) -> Restart {
         let Supervisor { settings, ca, gateway, host, .. } = &self.supervisor;
         let (mut silent_checks, mut heartbeats) = (0, 0);
+        let mut starved_before = Duration::ZERO;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let limit = settings.memory_limit;
@@ -144,11 +149,18 @@ impl Program for Controllers {
                 silent_checks += 1;
             }
             let silence = CHECK_INTERVAL * silent_checks;
-            if silent_checks == SILENT_CHECKS_STALLED && self.stall.is_none() {
+            let mut counted = silence;
+            if silent_checks == SILENT_CHECKS_OVERDUE {
+                starved_before = host.starvation_of(pid);
+            } else if silent_checks > SILENT_CHECKS_OVERDUE {
+                counted =
+                    unexplained_silence(silence, host.starvation_of(pid).saturating_sub(starved_before));
+            }
+            if counted >= CHECK_INTERVAL * SILENT_CHECKS_STALLED && self.stall.is_none() {
                 self.stall =
                     Some(self.task.stall("the controller process sends no heartbeat".to_owned(), silence));
             }
-            if silent_checks == self.patience {
+            if counted >= CHECK_INTERVAL * self.patience {
                 self.patience = (self.patience * 2).min(SILENT_CHECKS_MAX);
                 return Restart::Failed(format!("sent no heartbeat for {silence:?}"));
             }

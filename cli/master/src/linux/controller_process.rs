@@ -9,7 +9,9 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use client::quarantine;
@@ -23,7 +25,7 @@ use rustix::process::{
 use tokio::runtime::Handle;
 use transport::Stream;
 
-use super::runtimes::AGENTS_PRIORITY;
+use super::runtimes::{AGENTS_PRIORITY, AGENTS_THREAD};
 use crate::agents::child::serve;
 use crate::agents::protocol::Settings;
 use crate::host::ControllerProcess;
@@ -102,6 +104,24 @@ pub(super) fn memory_of(pid: Pid) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kibibytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
     kibibytes.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// See [`crate::host::MasterHost::starvation_of`].
+pub(super) fn starvation_of(pid: Pid) -> Duration {
+    let mut total = run_queue_time(Path::new(&format!("/proc/{pid}"))).unwrap_or_default();
+    for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+        let thread = thread.path();
+        if fs::read_to_string(thread.join("comm")).is_ok_and(|name| name.trim_end() == AGENTS_THREAD) {
+            total += run_queue_time(&thread).unwrap_or_default();
+        }
+    }
+    total
+}
+
+/// Returns the time that the thread with this directory in `/proc` has spent waiting for a CPU.
+fn run_queue_time(thread: &Path) -> Option<Duration> {
+    let statistics = fs::read_to_string(thread.join("schedstat")).ok()?;
+    Some(Duration::from_nanos(statistics.split_whitespace().nth(1)?.parse().ok()?))
 }
 
 /// Sends the CA as JSON after its 32-bit length, which fits in the socket's buffer. The process thus reads no file,

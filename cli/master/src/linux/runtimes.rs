@@ -9,8 +9,11 @@ use tokio::runtime::{Builder, Runtime};
 /// The nice value of a master. It keeps API requests and Raft heartbeats responsive when workers and their
 /// containers share the host.
 const PRIORITY: i32 = -10;
-/// The nice value of the controller process and of the threads that serve it.
-pub(crate) const AGENTS_PRIORITY: i32 = 0;
+/// The nice value of the controller process and of the threads that serve it. On a saturated core, each gets a third
+/// of the CPU time of an API thread. At 0 it would be a ninth, and its caches would fall further behind.
+pub(crate) const AGENTS_PRIORITY: i32 = -5;
+/// The name of the threads that serve the controller process.
+pub(crate) const AGENTS_THREAD: &str = "agents";
 
 /// Runtimes that are kept separate from the API server's.
 pub(crate) struct Runtimes {
@@ -40,7 +43,7 @@ impl Runtimes {
         };
         Ok(Runtimes {
             store: runtime("store", 1, PRIORITY)?,
-            agents: runtime("agents", host.agent_threads() / 2, AGENTS_PRIORITY)?,
+            agents: runtime(AGENTS_THREAD, host.agent_threads() / 2, AGENTS_PRIORITY)?,
         })
     }
 }
