@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use store_api::metrics::StoreCounters;
+use store_api::sizes::Sizes;
 use store_api::status::MemberKind;
 use store_api::{
     Author, Command, CommandOutcome, Consistency, Key, KeyHistory, LeaderLease, LogIndex, Member, MemberId,
@@ -187,6 +188,10 @@ impl Store for MemoryStore {
 
     async fn read_txn(&self, txn: &Txn, _: Duration) -> Result<TxnResult, ReadError> {
         self.view().read_txn(txn).await
+    }
+
+    fn sizes(&self) -> Box<dyn Sizes> {
+        Box::new(self.view())
     }
 
     fn key_history(&self, key: &Key, limit: usize) -> Result<KeyHistory, ReadError> {

@@ -12,6 +12,7 @@ use crate::errors::{ReadError, WatchError, WriteError};
 use crate::ids::Revision;
 use crate::key_history::{KeyHistory, TimeError};
 use crate::kv::Key;
+use crate::sizes::Sizes;
 use crate::status::{LeaderLease, StoreStatus};
 use crate::txn::{Command, CommandOutcome, Consistency, Range, RangeResult, Txn, TxnResult, WriteContext};
 use crate::watch::{Watch, WatchRequest};
@@ -40,7 +41,7 @@ pub trait Store: Send + Sync + 'static {
     async fn read(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError>;
 
     /// Like [`Store::read`], but may stop counting at the first key beyond the limit, so that a page costs the same
-    /// in a range of any size.
+    /// in a range of any size. A page of large values may end before the limit.
     async fn read_page(&self, range: &Range, timeout: Duration) -> Result<RangeResult, ReadError> {
         self.read(range, timeout).await
     }
@@ -55,6 +56,9 @@ pub trait Store: Send + Sync + 'static {
     /// Returns the latest locally applied revision that was written at or before `time`.
     async fn revision_at(&self, time: SystemTime) -> Result<Revision, TimeError>;
 
+    /// Returns the sizes of the keys and changes in this member's applied state.
+    fn sizes(&self) -> Box<dyn Sizes>;
+
     /// Starts a watch on this member's event stream.
     fn watch(&self, request: WatchRequest) -> Result<Watch, WatchError>;
 
@@ -63,6 +67,12 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns this member's detailed status.
     fn status(&self) -> StoreStatus;
+
+    /// Returns whether this member knows that it cannot reach a quorum, so that a write or a linearizable read would
+    /// only wait for its timeout. It is `false` during an election that can succeed.
+    fn has_lost_quorum(&self) -> bool {
+        false
+    }
 
     /// Returns this member's view of the leader lease, or `None` if no leader is known.
     fn leader_lease(&self) -> Option<LeaderLease>;

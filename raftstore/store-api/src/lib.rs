@@ -23,6 +23,7 @@ pub mod key_history;
 pub mod kv;
 pub mod metrics;
 pub mod operations;
+pub mod sizes;
 pub mod status;
 pub mod transfer;
 pub mod txn;

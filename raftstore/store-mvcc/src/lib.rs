@@ -37,6 +37,7 @@ mod packed;
 mod prefetch;
 mod provenance;
 mod revisions;
+mod sizes;
 pub mod snapshot;
 mod state;
 pub mod state_machine;

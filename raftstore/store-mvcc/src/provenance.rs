@@ -35,6 +35,11 @@ impl Provenance {
         self.at != WrittenAt::UNKNOWN || self.origin.is_some()
     }
 
+    /// Returns the author's user name, which is empty if it is unknown.
+    pub(crate) fn user(&self) -> &str {
+        self.origin.as_ref().map_or("", |origin| &origin.author_ref.user)
+    }
+
     pub(crate) fn author(&self) -> Author {
         let Some(origin) = &self.origin else { return Author::default() };
         Author { request_id: origin.request.to_text(), ..Author::clone(&origin.author_ref) }

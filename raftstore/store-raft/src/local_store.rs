@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use store_api::metrics::StoreCounters;
+use store_api::sizes::Sizes;
 use store_api::status::MemberKind;
 use store_api::{
     ChangeError, Command, CommandOutcome, Consistency, HistoryHash, Key, KeyHistory, LeaderLease, LeaseTtl,
@@ -76,6 +77,10 @@ impl<E: Env> Store for LocalStore<E> {
         local::read_txn(&self.components.state, txn, timeout).await
     }
 
+    fn sizes(&self) -> Box<dyn Sizes> {
+        Box::new(self.components.state.storage.reader.view())
+    }
+
     fn key_history(&self, key: &Key, limit: usize) -> Result<KeyHistory, ReadError> {
         match self.components.state.stop_reason() {
             Some(reason) => Err(ReadError::Stopped(reason)),
@@ -97,6 +102,10 @@ impl<E: Env> Store for LocalStore<E> {
 
     fn status(&self) -> StoreStatus {
         self.full_status()
+    }
+
+    fn has_lost_quorum(&self) -> bool {
+        self.components.leadership.is_cut_off()
     }
 
     fn leader_lease(&self) -> Option<LeaderLease> {

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use store_api::sizes::Sizes;
 use store_api::status::MemberKind;
 use store_api::watch::WatchSource;
 use store_api::{
@@ -150,6 +151,10 @@ impl Store for TestStore {
 
     async fn read_txn(&self, txn: &Txn, _: Duration) -> Result<TxnResult, ReadError> {
         self.reader.view().read_txn(txn).await
+    }
+
+    fn sizes(&self) -> Box<dyn Sizes> {
+        Box::new(self.reader.view())
     }
 
     fn key_history(&self, key: &Key, limit: usize) -> Result<KeyHistory, ReadError> {

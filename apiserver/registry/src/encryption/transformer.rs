@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use store_api::sizes::Sizes;
 use store_api::watch::WatchSource;
 use store_api::{
     Command, CommandOutcome, Consistency, Event, Key, KeyHistory, KeyValue, LeaderLease, Op, OpResult, Range,
@@ -112,6 +113,10 @@ impl Store for Transformer {
         Ok(result)
     }
 
+    fn sizes(&self) -> Box<dyn Sizes> {
+        self.raw.sizes()
+    }
+
     fn key_history(&self, key: &Key, limit: usize) -> Result<KeyHistory, ReadError> {
         self.raw.key_history(key, limit)
     }
@@ -131,6 +136,10 @@ impl Store for Transformer {
 
     fn status(&self) -> StoreStatus {
         self.raw.status()
+    }
+
+    fn has_lost_quorum(&self) -> bool {
+        self.raw.has_lost_quorum()
     }
 
     fn leader_lease(&self) -> Option<LeaderLease> {
