@@ -25,6 +25,11 @@ impl ServerAuthorizer {
         ServerAuthorizer { built_in: AuthorizerCache::default(), chain }
     }
 
+    /// Returns whether RBAC lets `user` do everything. Every write asks this, so webhooks are not consulted.
+    pub(crate) fn owns_cluster(&self, user: &UserInfo) -> bool {
+        self.built_in.read().authorize(&own_endpoints::everything(user)).allowed()
+    }
+
     /// Runs the whole chain.
     pub(crate) async fn authorize(&self, attributes: &Attributes<'_>, now: Timestamp) -> Decision {
         let built_in = self.built_in.read().authorize(attributes);

@@ -32,6 +32,9 @@ use self::requests::RequestMetrics;
 /// empty labels, so that clients cannot exhaust memory by inventing resources or users.
 const SERIES_MAX: usize = 8192;
 
+/// Number of series in each metric of the store's largest users.
+const LARGEST_MAX: usize = 10;
+
 /// Upper bounds of the buckets for the remaining lifetime of client certificates, in hours.
 const CERTIFICATE_HOURS: [f64; 14] =
     [0.0, 0.5, 1.0, 2.0, 6.0, 12.0, 24.0, 48.0, 96.0, 168.0, 720.0, 2160.0, 4320.0, 8640.0];
@@ -78,6 +81,10 @@ pub(crate) struct Metrics {
     certificate_expiration: Histogram,
     storage_objects: Family<Labels, Gauge>,
     resource_objects: Family<Labels, Gauge>,
+    store_used: Gauge,
+    store_quota: Gauge,
+    largest_objects: Family<Labels, Gauge>,
+    largest_histories: Family<Labels, Gauge>,
     /// Open watches.
     pub(crate) watches: Gauge,
     /// Requests whose handler panicked.
@@ -122,8 +129,16 @@ impl Metrics {
             gauges("aggregator_unavailable_apiservice", "1 while an extension API server is unavailable");
         let storage_objects = gauges("apiserver_storage_objects", "Stored objects");
         let resource_objects = gauges("apiserver_resource_objects", "Stored objects");
+        let largest_objects = gauges("xebec_store_largest_bytes", "The largest users of the store's quota");
+        let largest_histories =
+            gauges("xebec_store_recent_history_bytes", "The largest sources of recent history");
         let watches = gauges("apiserver_longrunning_requests", "Open watches")
             .get_or_create_owned(&vec![("component", "apiserver".to_owned()), ("verb", "WATCH".to_owned())]);
+        let [store_used, store_quota] = [
+            ("xebec_store_used_bytes", "What all objects count toward the store's quota"),
+            ("xebec_store_quota_bytes", "The use at which the store is full"),
+        ]
+        .map(|(name, help)| registered(&mut registry, name, help, Gauge::default()));
         let mut counter = |name: &str, help: &str| {
             let counter: Counter = Counter::default();
             registry.register(name, help, counter.clone());
@@ -146,6 +161,10 @@ impl Metrics {
             certificate_expiration,
             storage_objects,
             resource_objects,
+            store_used,
+            store_quota,
+            largest_objects,
+            largest_histories,
             watches,
             panics,
             audit_errors,
@@ -197,8 +216,20 @@ impl Metrics {
         self.certificate_expiration.observe(seconds_left as f64);
     }
 
-    /// Updates the numbers of stored objects from this member's state.
+    /// Updates the numbers and sizes of stored objects from this member's state.
     pub(crate) fn count_objects(&self, objects: &registry::Registry) {
+        self.store_used.set(objects.shares().used_now() as i64);
+        self.store_quota.set(objects.shares().quota().unwrap_or(0) as i64);
+        for (family, holdings) in [
+            (&self.largest_objects, objects.shares().largest(LARGEST_MAX)),
+            (&self.largest_histories, objects.shares().largest_histories(LARGEST_MAX)),
+        ] {
+            family.clear();
+            for holding in holdings {
+                let labels = vec![("namespace", holding.namespace), ("resource", holding.resource)];
+                family.get_or_create(&labels).set(holding.bytes as i64);
+            }
+        }
         self.storage_objects.clear();
         self.resource_objects.clear();
         let catalog = objects.catalog().snapshot();

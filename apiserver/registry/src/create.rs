@@ -12,6 +12,7 @@ use crate::keys;
 use crate::registry::{
     ATTEMPTS_MAX, CommitOutcome, Registry, RequestContext, check_weight, key_of, namespace_of, track_fields,
 };
+use crate::shares::Put;
 
 /// Maximum number of names generated for one request before a name conflict is returned.
 const NAME_ATTEMPTS_MAX: u32 = 8;
@@ -140,6 +141,19 @@ impl Registry {
                 Some(kv) => Err(CreateConflict::name(&StoredObject::from_kv(&kv))),
             });
         }
+        let put = Put { key: &key, before: None, after: stored.body().len(), is_terminating: false };
+        let _space = match self.promise_space(context, put, stored.body()) {
+            Ok(promise) => promise,
+            Err(refusal) => {
+                // Clients make sure that an object exists by creating it, which must work in a full store too.
+                if self.read_local(&key)?.is_some()
+                    && let Some(kv) = self.read_state(&key, true).await?.kv
+                {
+                    return Ok(Err(CreateConflict::name(&StoredObject::from_kv(&kv))));
+                }
+                return Err(refusal);
+            }
+        };
         let op = Op::Put {
             key: key.clone().into(),
             value: stored.body().clone(),

@@ -18,10 +18,29 @@ use crate::options::{DeleteOptions, ListOptions};
 use crate::registry::{
     ATTEMPTS_MAX, CommitOutcome, KeyState, Registry, RequestContext, key_of, namespace_of,
 };
+use crate::shares::Put;
 
 /// Concurrency and page size of a deletecollection request.
 const COLLECTION_CONCURRENCY: usize = 16;
 const COLLECTION_PAGE: u64 = 500;
+/// The stored size of the objects that a deletecollection request has decoded at a time, unless one is larger.
+const COLLECTION_DECODED_BYTES: usize = 1 << 20;
+/// The size of the deleted objects beyond which a deletecollection request does not return them. It would otherwise need
+/// as much memory as it frees.
+const COLLECTION_RETURNED_BYTES: usize = 8 << 20;
+
+/// The result of a deletecollection.
+#[derive(Debug, Default)]
+pub struct DeletedCollection {
+    /// The last states of the first objects.
+    pub items: Vec<StoredObject>,
+    /// The stored size of `items`.
+    pub bytes: usize,
+    /// The number of further objects that were deleted.
+    pub omitted: usize,
+    /// The revision at which the objects were listed.
+    pub revision: Revision,
+}
 
 /// The result of a delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,6 +116,12 @@ impl Registry {
             }
             DeletePlan::Mark(marked) => {
                 let stored = convert::encode(kind, &marked, current.revision()).await?;
+                // A delete needs no space. But each further one can rewrite the object, and so makes history.
+                if object::deletion_timestamp(&value).is_some() && !context.dry_run {
+                    let bytes = current.body().len();
+                    let put = Put { key, before: Some(bytes), after: bytes, is_terminating: true };
+                    self.check_shares(context, put, 0)?;
+                }
                 let op = Op::Put {
                     key: key.as_bytes().to_vec().into(),
                     value: stored.body().clone(),
@@ -125,15 +150,16 @@ impl Registry {
         list: &ListOptions,
         options: &DeleteOptions,
         admission: &dyn AdmissionHook,
-    ) -> Result<(Vec<StoredObject>, Revision), ApiError> {
+    ) -> Result<DeletedCollection, ApiError> {
         let mut page =
             ListOptions { limit: if list.limit == 0 { COLLECTION_PAGE } else { list.limit }, ..list.clone() };
-        let mut deleted = Vec::new();
+        let mut deleted = DeletedCollection::default();
         loop {
             let found = self.list(kind, namespace, &page).await?;
+            let largest = found.items.iter().map(|item| item.body().len()).fold(1, usize::max);
             let names: Vec<(String, String)> = found
                 .items
-                .iter()
+                .into_iter()
                 .filter_map(|item| item.to_untyped_value().ok())
                 .map(|value: Value| (object::namespace(&value).to_owned(), object::name(&value).to_owned()))
                 .collect();
@@ -144,11 +170,15 @@ impl Registry {
                 .map(|(namespace, name)| async move {
                     self.delete(context, kind, &namespace, &name, options, admission).await
                 })
-                .buffered(COLLECTION_CONCURRENCY);
+                .buffered((COLLECTION_DECODED_BYTES / largest).clamp(1, COLLECTION_CONCURRENCY));
             let mut failure = None;
             while let Some(result) = results.next().await {
                 match result {
-                    Ok(result) => deleted.push(result.object),
+                    Ok(_) if deleted.bytes >= COLLECTION_RETURNED_BYTES => deleted.omitted += 1,
+                    Ok(result) => {
+                        deleted.bytes += result.object.body().len();
+                        deleted.items.push(result.object);
+                    }
                     Err(error) if error.code == 404 => {}
                     Err(error) => {
                         has_failed.store(true, Ordering::Relaxed);
@@ -161,7 +191,7 @@ impl Registry {
             }
             match found.continue_token {
                 Some(token) if list.limit == 0 => page.continue_token = Some(token),
-                _ => return Ok((deleted, found.revision)),
+                _ => return Ok(DeletedCollection { revision: found.revision, ..deleted }),
             }
         }
     }

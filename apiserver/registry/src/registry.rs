@@ -22,6 +22,7 @@ use crate::recent::window::RecentWindow;
 use crate::resources::service_allocator::ServiceRanges;
 use crate::selection::AttributeCache;
 use crate::selector_index::SelectorIndexes;
+use crate::shares::{Promise, Put, Shares};
 use crate::ttl_leases::{REUSE_PERIOD, TtlLeases};
 use crate::{keys, resources, store_errors};
 
@@ -53,6 +54,7 @@ pub struct Registry {
     pub(crate) attribute_cache: Arc<AttributeCache>,
     pub(crate) selector_indexes: SelectorIndexes,
     pub(crate) recent: parking_lot::Mutex<RecentWindow>,
+    shares: Shares,
     hooks: HookTable,
     ttl_leases: TtlLeases,
     commit_observer: OnceLock<Box<CommitObserver>>,
@@ -71,6 +73,8 @@ pub struct RequestContext {
     pub dry_run: bool,
     /// Whether `managedFields` was already updated by server-side apply.
     pub is_apply: bool,
+    /// Whether the user may do everything in the cluster, and so is not limited to a share of the store.
+    pub owns_cluster: bool,
     /// The ledger of the request's writes.
     pub proposals: Arc<Proposals>,
 }
@@ -110,6 +114,7 @@ impl Registry {
         service_ranges: ServiceRanges,
     ) -> Registry {
         Registry {
+            shares: Shares::new(store.clone()),
             store,
             catalog,
             environment,
@@ -137,6 +142,35 @@ impl Registry {
     /// Returns the underlying store.
     pub fn store(&self) -> &StoreHandle {
         &self.store
+    }
+
+    /// Returns the account of who uses the store.
+    pub fn shares(&self) -> &Shares {
+        &self.shares
+    }
+
+    /// Checks that `put`, which adds `growth` to the cost of the live objects, stays within its namespace's shares of the store.
+    pub(crate) fn check_shares(
+        &self,
+        context: &RequestContext,
+        put: Put<'_>,
+        growth: u64,
+    ) -> Result<(), ApiError> {
+        if context.owns_cluster { Ok(()) } else { self.shares.admit(&context.write.author.user, put, growth) }
+    }
+
+    /// Promises the space for `put`, which stores `value`, within the store's quota and its namespace's shares.
+    pub(crate) fn promise_space(
+        &self,
+        context: &RequestContext,
+        put: Put<'_>,
+        value: &[u8],
+    ) -> Result<Promise<'_>, ApiError> {
+        let promise = self.shares.promise(&context.write.author.user, context.owns_cluster, put, value)?;
+        // No namespace has any share left in a full store. The write still counts as history.
+        let growth = if promise.is_from_reserve { 0 } else { promise.growth };
+        self.check_shares(context, put, growth)?;
+        Ok(promise)
     }
 
     /// Returns the handle to the served kinds.
@@ -173,13 +207,33 @@ impl Registry {
             request_id: self.new_uid(),
         };
         let write = WriteContext { author, fence: None };
-        RequestContext { write, now: self.now(), dry_run: false, is_apply: false, proposals: Arc::default() }
+        RequestContext {
+            write,
+            now: self.now(),
+            dry_run: false,
+            is_apply: false,
+            owns_cluster: true,
+            proposals: Arc::default(),
+        }
+    }
+
+    /// Fails if this master knows that it has no quorum. Requests would otherwise pile up until their timeouts, and keep
+    /// their clients from trying another master.
+    fn require_quorum(&self) -> Result<(), ApiError> {
+        if self.store.has_lost_quorum() {
+            let message = "no quorum: this master cannot reach a majority of the masters; try again, or try another one";
+            return Err(ApiError::timeout(message, 1));
+        }
+        Ok(())
     }
 
     /// Waits until local reads satisfy the consistency `at`.
     pub(crate) async fn barrier(&self, at: ReadAt) -> Result<(), ApiError> {
         let consistency = match at {
-            ReadAt::Newest => Consistency::Linearizable,
+            ReadAt::Newest => {
+                self.require_quorum()?;
+                Consistency::Linearizable
+            }
             ReadAt::Any => return Ok(()),
             ReadAt::NotOlderThan(revision) | ReadAt::Exact(revision) => Consistency::NotOlderThan(revision),
         };
@@ -227,6 +281,7 @@ impl Registry {
         if let Some(id) = self.ttl_leases.get(ttl) {
             return Ok(id);
         }
+        self.require_quorum()?;
         // Concurrent writers may each grant a lease, which is harmless.
         let id = StoreLeaseId(self.environment.random().max(1));
         let ttl_seconds = (ttl + REUSE_PERIOD).as_secs();
@@ -259,13 +314,16 @@ impl Registry {
         let key = bytes::Bytes::copy_from_slice(key.as_bytes());
         let mut compare = vec![Compare { key: key.clone(), target: CompareTarget::ModRevisionIs(expected) }];
         compare.extend(side.compare);
+        let written_bytes = if let Op::Put { value, .. } = &op { value.len() } else { 0 };
         let mut success = vec![op];
         success.extend(side.success);
         let failure = vec![Op::Get { range: KeyRange::key(key), limit: 1 }];
+        self.require_quorum()?;
         let proposal = context.proposals.begin()?;
         let started = tokio::time::Instant::now();
         let result =
             self.store.txn(Txn { compare, success, failure }, context.write.clone(), WRITE_TIMEOUT).await;
+        self.shares.note_commit(written_bytes);
         proposal.finish(match &result {
             Ok(result) if result.succeeded => Effect::Applied,
             Err(WriteError::Unknown(_)) => Effect::Indeterminate,

@@ -17,6 +17,7 @@ use crate::registry::{
     ATTEMPTS_MAX, CommitOutcome, KeyState, Registry, RequestContext, check_weight, key_of, namespace_of,
     track_fields,
 };
+use crate::shares::Put;
 
 /// The part of an object that an update may modify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,6 +122,10 @@ impl Registry {
                 if context.dry_run {
                     return Ok(Attempt::Done(stored));
                 }
+                let is_terminating = object::deletion_timestamp(&old).is_some();
+                let (before, after) = (Some(current.body().len()), stored.body().len());
+                let _space =
+                    self.promise_space(context, Put { key, before, after, is_terminating }, stored.body())?;
                 let op = Op::Put {
                     key: key.as_bytes().to_vec().into(),
                     value: stored.body().clone(),

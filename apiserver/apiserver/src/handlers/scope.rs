@@ -78,6 +78,7 @@ impl ResourceRequest<'_> {
             now: self.call.now,
             dry_run: self.call.dry_run(),
             is_apply: false,
+            owns_cluster: self.call.fence.is_none() && self.server.authorizer.owns_cluster(&self.call.user),
             proposals: Arc::clone(&self.call.proposals),
         }
     }
