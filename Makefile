@@ -41,7 +41,7 @@ PODS ?= 150000
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
-.PHONY: up down build release package generate go-modules lint check test scenarios nightly picture acceptance conformance e2e e2e-guest cgroup-v2 fuzz mutants cluster-mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream registry audit
+.PHONY: up down build release package generate go-modules lint check test scenarios nightly picture acceptance conformance e2e e2e-guest cgroup-v2 fuzz mutants cluster-mutants api-diff cel-diff bench-envtest bench-etcd bench-cross-check bench-outages bench-overload bench-scale bench-upstream registry audit
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
@@ -57,7 +57,7 @@ build:
 	cargo build --profile $(PROFILE) --locked -p xebec
 
 # The fully optimized binary, which packages contain and benchmarks measure unless PROFILE is on the command line.
-release package bench-envtest bench-etcd bench-cross-check bench-outages bench-scale bench-upstream: PROFILE = release
+release package bench-envtest bench-etcd bench-cross-check bench-outages bench-overload bench-scale bench-upstream: PROFILE = release
 release: build
 
 # Builds a .deb, an .rpm, a tarball, an OCI image and their checksums in target/package/, for each architecture.
@@ -197,6 +197,13 @@ bench-outages: build
 	@command -v strace >/dev/null || .ci/packages test
 	@[ -n "$$ETCD_BIN" ] || tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream etcd
 	$(XEBEC) bench outages --etcd "$${ETCD_BIN:-$(CARGO_TARGET_DIR)/upstream/bin/etcd}" $(BENCH_FLAGS)
+
+# Overloads three masters tenfold with each mix, and then kube-apiserver with etcd. BENCH_FLAGS="--hold 10s" is a short run.
+bench-overload: build
+	@.ci/packages api-diff
+	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd
+	$(XEBEC) bench overload --dir $(CARGO_TARGET_DIR)/bench-overload --etcd $(CARGO_TARGET_DIR)/upstream/bin/etcd \
+	  --kube-apiserver $(CARGO_TARGET_DIR)/upstream/bin/kube-apiserver $(BENCH_FLAGS)
 
 # Benchmarks three masters with NODES hollow nodes and PODS preloaded pods, then kills the lease holder.
 bench-scale: build

@@ -1,5 +1,5 @@
 //! The benchmarks behind `xebec bench`: hardware, resource footprint, pod startup latency, store performance
-//! against etcd, and the API server and control plane of any cluster.
+//! against etcd, the API server and control plane of any cluster, and overload.
 //!
 //! # Invariants
 //! - Measurements use the product binary, run as a user would run it.
@@ -15,6 +15,7 @@ pub mod hardware;
 mod html;
 mod interrupt;
 mod latency;
+pub mod overload;
 pub mod pods;
 mod process;
 mod ratio;

@@ -144,6 +144,10 @@ impl Endpoint {
         self.call(path::STATUS, &StatusRequest {}, CALL_TIMEOUT)
     }
 
+    pub(crate) fn raft_term(&self) -> Result<u64> {
+        Ok(self.status()?.raft_term)
+    }
+
     pub(crate) fn is_leader(&self) -> Result<bool> {
         let status = self.status()?;
         Ok(status.header.is_some_and(|header| header.member_id == status.leader))

@@ -211,6 +211,8 @@ pub(crate) struct StatusResponse {
     pub(crate) db_size: i64,
     #[prost(uint64, tag = "4")]
     pub(crate) leader: u64,
+    #[prost(uint64, tag = "6")]
+    pub(crate) raft_term: u64,
     #[prost(int64, tag = "12")]
     pub(crate) db_size_quota: i64,
 }
