@@ -29,6 +29,8 @@ use crate::revisions::{OldValue, ValueRef};
 
 /// Number of decoded blocks in the read cache.
 const CACHED_BLOCKS: usize = 32;
+/// Size of the read cache. A block holds at least one revision, so large values make large blocks.
+const CACHED_BYTES: usize = 4 << 20;
 
 /// The memory budget and block size of an [`Archive`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,11 +40,13 @@ pub struct ArchiveConfig {
     pub resident_bytes: u64,
     /// The approximate size of the values in one block, in bytes.
     pub block_bytes: u64,
+    /// The size of the old values beyond the budget that may wait in memory for the disk. See [`Archive::take_overdue`].
+    pub backlog_bytes: u64,
 }
 
 impl Default for ArchiveConfig {
     fn default() -> ArchiveConfig {
-        ArchiveConfig { resident_bytes: 8 << 20, block_bytes: 16 << 10 }
+        ArchiveConfig { resident_bytes: 8 << 20, block_bytes: 16 << 10, backlog_bytes: u64::MAX }
     }
 }
 
@@ -71,6 +75,8 @@ struct Inner {
     /// Pin counts, keyed by the oldest revision that the pinned views need.
     pins: BTreeMap<Revision, usize>,
     cache: VecDeque<(BlockMark, Arc<Block>)>,
+    /// The revision and the cumulative superseded bytes at which [`Archive::take_overdue`] last looked at the backlog.
+    checkpoint: (Revision, u64),
     damaged: Option<String>,
     closed: bool,
 }
@@ -226,7 +232,9 @@ impl Archive {
         }
         let block = Arc::new(Block::read(mark, &self.history.read(mark).await?)?);
         let mut inner = self.inner();
-        if inner.cache.len() >= CACHED_BLOCKS {
+        while inner.cache.len() >= CACHED_BLOCKS
+            || inner.cache.iter().map(|(_, block)| block.size()).sum::<usize>() > CACHED_BYTES
+        {
             inner.cache.pop_front();
         }
         inner.cache.push_back((mark, Arc::clone(&block)));
@@ -317,7 +325,9 @@ impl Archive {
 
     /// Restarts archiving after the state has been replaced. Matching blocks are adopted again.
     pub fn reset(&self) {
-        self.inner().current.reset();
+        let mut inner = self.inner();
+        inner.current.reset();
+        inner.checkpoint = (Revision(0), 0);
     }
 
     /// Prunes the values superseded before `compacted`, except those that are pinned.

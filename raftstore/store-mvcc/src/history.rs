@@ -120,6 +120,11 @@ impl Block {
         Bytes::from(out)
     }
 
+    /// Returns the encoded size.
+    pub(crate) fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
     fn decode(bytes: &Bytes) -> Result<(BlockMark, Block), BlockError> {
         let body = checked(bytes)?;
         let mut decoder = Decoder(body);

@@ -252,6 +252,14 @@ pub(crate) enum ValueRef {
 }
 
 impl ValueRef {
+    /// Returns the size of the key and value.
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            ValueRef::Resident(kv) => kv.fields().bytes(),
+            ValueRef::Old(old) => old.bytes(),
+        }
+    }
+
     /// Returns the value if it is in memory.
     pub(crate) fn resident(&self) -> Option<Packed> {
         match self {

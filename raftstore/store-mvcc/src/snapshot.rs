@@ -44,6 +44,8 @@ const ORIGIN_BYTES: usize = 48;
 /// Number of frames whose values are fetched together. History is ordered by superseding revision, not in
 /// frame order, so fetching per frame would read a block for almost every value.
 const FRAMES_AHEAD: usize = 128;
+/// Limits the size of the values in those frames, because a frame is at least as large as one value.
+const BYTES_AHEAD: u64 = 8 << 20;
 const FRAME_HEAD_BYTES: usize = 8;
 /// Maximum frame length. A larger one is treated as corruption instead of being buffered.
 const FRAME_BYTES_MAX: usize = 1 << 30;
@@ -210,9 +212,13 @@ impl SnapshotWriter {
         mut from: At,
         frame: impl Fn(&Self, At) -> (Vec<ValueRef>, Option<At>),
     ) -> Result<(), HistoryError> {
-        let mut refs = Vec::new();
+        let (mut refs, mut bytes) = (Vec::new(), 0);
         for _ in 0..FRAMES_AHEAD {
+            if bytes >= BYTES_AHEAD {
+                break;
+            }
             let (more, next) = frame(self, from);
+            bytes += more.iter().map(ValueRef::bytes).sum::<u64>();
             refs.extend(more);
             let Some(next) = next else { break };
             from = next;

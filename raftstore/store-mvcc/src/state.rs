@@ -319,18 +319,6 @@ impl State {
         self.keys.range(range.clone()).filter_map(move |versions| versions.at(revision))
     }
 
-    /// Returns the keys in a range that exist at `revision`, in order.
-    pub(crate) fn keys_at<'a>(
-        &'a self,
-        range: &KeyRange,
-        revision: Revision,
-    ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        self.keys
-            .range(range.clone())
-            .filter(move |versions| versions.at(revision).is_some())
-            .map(Versions::key)
-    }
-
     /// Does the same as [`State::range_now`], faster, for a single-key range.
     pub(crate) fn key_now(&self, range: &Range) -> RangeResult {
         let found = self.get(&range.range.start);

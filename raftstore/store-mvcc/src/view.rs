@@ -20,6 +20,8 @@ use crate::state::{RevisionRecord, State, Value, base_revision};
 
 /// Maximum number of revisions returned by [`View::revisions`].
 const REVISIONS_AT_ONCE: usize = 256;
+/// The size at which [`View::read_page`] ends a page. Its values may have to be read from the disk or decrypted.
+const PAGE_BYTES: u64 = 4 << 20;
 
 /// The current state, shared between the writer and the readers.
 #[derive(Debug)]
@@ -99,6 +101,11 @@ impl Reader {
     /// Returns the size of all keys and values. See [`View::stored_bytes`].
     pub fn stored_bytes(&self) -> u64 {
         self.current.read(|state| state.stored_bytes)
+    }
+
+    /// See [`View::superseded_bytes`].
+    pub(crate) fn superseded_bytes(&self) -> u64 {
+        self.current.read(|state| state.superseded_bytes)
     }
 
     /// Returns the size that counts toward the quota. See [`View::used_bytes`].
@@ -232,14 +239,23 @@ impl View {
         }
     }
 
-    /// Like [`View::read`], but counts at most one key beyond the limit.
+    /// Like [`View::read`], but counts at most one key beyond the limit, and lowers the limit for large values.
     pub async fn read_page(&self, range: &Range) -> Result<RangeResult, ReadError> {
         let revision = self.old_revision(range)?.unwrap_or(self.state.revision);
         let mut page = range.clone();
-        if let Ok(limit @ 1..) = usize::try_from(range.limit)
-            && let Some(end) = self.state.keys_at(&range.range, revision).nth(limit.saturating_add(1))
-        {
-            page.range.end = Some(Key::copy_from_slice(end));
+        if range.limit > 0 {
+            let mut values = self.state.values_at(&range.range, revision);
+            let mut bytes = 0;
+            for (count, value) in (1..=range.limit).zip(&mut values) {
+                bytes += value.bytes();
+                if bytes >= PAGE_BYTES && !range.count_only {
+                    page.limit = count;
+                    break;
+                }
+            }
+            if let Some(end) = values.nth(1) {
+                page.range.end = Some(Key::copy_from_slice(end.key()));
+            }
         }
         self.read(&page).await
     }

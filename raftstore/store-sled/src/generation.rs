@@ -25,6 +25,10 @@ const SHARD_BLOCKS: usize = 8;
 /// Number of block reads and writes after which closing the database frees significant memory. sled retains
 /// up to 256 pages regardless of its cache size.
 const WARM_BLOCKS: usize = 256;
+/// The size from which a block is large. With such blocks, the retained pages can be the whole generation.
+const LARGE_BLOCK_BYTES: usize = 32 << 10;
+/// Size of the large blocks that are read or written before the database is closed even while it is in use.
+const LARGE_BYTES_MAX: usize = 12 << 20;
 /// Maximum wait for the file lock of a database that was just closed.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 
@@ -35,6 +39,8 @@ pub(crate) struct Generation {
     db: Option<sled::Db>,
     /// The number of blocks read or written since the database was opened.
     touched: usize,
+    /// The size of the large ones among them.
+    large_bytes: usize,
     path: PathBuf,
     /// Maps each block to its shard. Both are identified by their first revision.
     shards: BTreeMap<Revision, Revision>,
@@ -54,6 +60,7 @@ impl Generation {
         let mut generation = Generation {
             db: None,
             touched: 0,
+            large_bytes: 0,
             path: path.to_owned(),
             shards: BTreeMap::new(),
             first: None,
@@ -73,14 +80,24 @@ impl Generation {
         self.bytes += len as u64;
     }
 
+    /// Notes that sled may have cached `block`.
+    fn touch(&mut self, block: &Bytes) {
+        self.touched += 1;
+        if block.len() >= LARGE_BLOCK_BYTES {
+            self.large_bytes += block.len();
+        }
+    }
+
     fn db(&mut self) -> sled::Result<&sled::Db> {
+        if self.large_bytes >= LARGE_BYTES_MAX {
+            (self.db, self.touched, self.large_bytes) = (None, 0, 0);
+        }
         let db = self.db.take().map_or_else(|| open_db(&self.path), Ok)?;
         Ok(self.db.insert(db))
     }
 
     /// Appends blocks atomically and durably.
     pub(crate) fn append(&mut self, blocks: &[(BlockMark, Bytes)]) -> Result<(), HistoryError> {
-        self.touched += blocks.len();
         catch_panic(|| {
             let db = self.db()?;
             let shards = blocks.chunks(SHARD_BLOCKS).map(|shard| db.open_tree(name(shard[0].0.first)));
@@ -94,6 +111,7 @@ impl Generation {
             committed.map_err(|(TransactionError::Abort(error) | TransactionError::Storage(error))| error)?;
             db.flush()
         })?;
+        blocks.iter().for_each(|(_, block)| self.touch(block));
         files::sync_recursive(&self.path).map_err(io_error)?;
         for shard in blocks.chunks(SHARD_BLOCKS) {
             shard.iter().for_each(|(mark, block)| self.index_block(shard[0].0.first, *mark, block.len()));
@@ -104,24 +122,29 @@ impl Generation {
     /// Reads the block that starts at `first`, or returns `None` if there is no such block.
     pub(crate) fn read(&mut self, first: Revision) -> Result<Option<Bytes>, HistoryError> {
         let Some(shard) = self.shards.get(&first).copied() else { return Ok(None) };
-        self.touched += 1;
-        catch_panic(|| match self.db() {
+        let block = catch_panic(|| match self.db() {
             // Opening a sled database writes to disk.
             Err(sled::Error::Io(error)) if error.kind() == io::ErrorKind::StorageFull => {
                 Ok(Err(HistoryError::NoSpace))
             }
             db => Ok(Ok(db?.open_tree(name(shard))?.get(name(first))?.map(Bytes::from_owner))),
-        })?
+        })??;
+        Ok(block.inspect(|block| self.touch(block)))
     }
 
     /// Closes the database if it is likely to hold a lot of memory.
     pub(crate) fn release_memory(&mut self) -> Result<(), HistoryError> {
-        if self.touched >= WARM_BLOCKS { self.close() } else { Ok(()) }
+        if self.touched >= WARM_BLOCKS || self.large_bytes >= PAGE_CACHE_BYTES as usize / 2 {
+            self.close()
+        } else {
+            Ok(())
+        }
     }
 
     /// Closes the database. It is reopened on demand.
     pub(crate) fn close(&mut self) -> Result<(), HistoryError> {
         self.touched = 0;
+        self.large_bytes = 0;
         catch_panic(|| {
             self.db = None;
             Ok(())

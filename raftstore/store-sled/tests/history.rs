@@ -12,7 +12,8 @@ use store_api::{Command, KeyRange, LogIndex, Op, Range, Revision, StoreLeaseId, 
 use store_mvcc::{Archive, ArchiveConfig, History, Mvcc};
 use store_sled::{SledConfig, SledHistory};
 
-const ARCHIVE: ArchiveConfig = ArchiveConfig { resident_bytes: 100, block_bytes: 2_000 };
+const ARCHIVE: ArchiveConfig =
+    ArchiveConfig { resident_bytes: 100, block_bytes: 2_000, backlog_bytes: u64::MAX };
 
 fn open(root: &Path, generation_bytes: u64) -> Arc<SledHistory> {
     Arc::new(SledHistory::open(root, SledConfig { generation_bytes }).expect("open history"))

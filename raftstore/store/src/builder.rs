@@ -56,6 +56,7 @@ pub struct Builder {
     quota_bytes: Option<u64>,
     retention: Option<Retention>,
     resident_history_bytes: Option<u64>,
+    history_backlog_bytes: Option<u64>,
     snapshot_count: Option<u64>,
     snapshot_catchup_entries: Option<u64>,
     feature_level: Option<u32>,
@@ -82,6 +83,7 @@ impl Store {
             quota_bytes: None,
             retention: Some(Retention::default()),
             resident_history_bytes: None,
+            history_backlog_bytes: None,
             snapshot_count: None,
             snapshot_catchup_entries: None,
             feature_level: None,
@@ -159,6 +161,13 @@ impl Builder {
     /// retained for at least 10 minutes and at most an hour.
     pub fn auto_compaction(mut self, retention: Option<Retention>) -> Builder {
         self.retention = retention;
+        self
+    }
+
+    /// Limits the size of the old values that wait in memory for the disk. Beyond it, writes wait too. There is no limit
+    /// by default.
+    pub fn history_backlog_bytes(mut self, bytes: u64) -> Builder {
+        self.history_backlog_bytes = Some(bytes);
         self
     }
 
@@ -359,6 +368,9 @@ impl Builder {
         }
         if let Some(bytes) = self.resident_history_bytes {
             config.archive.resident_bytes = bytes;
+        }
+        if let Some(bytes) = self.history_backlog_bytes {
+            config.archive.backlog_bytes = bytes;
         }
         if let Some(count) = self.snapshot_count {
             config.snapshots.log_entries = count;

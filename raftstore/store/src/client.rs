@@ -27,6 +27,21 @@ pub struct Client {
     pub(crate) standalone: bool,
 }
 
+/// Settings: a few small, replicated values outside the keys, which have neither revisions nor history.
+impl Client {
+    /// Returns a setting as this member has applied it. It is empty if it was never set.
+    pub fn setting(&self, name: &str) -> Value {
+        self.operations.setting(name).value
+    }
+
+    /// Changes a setting. Fails if it has a newer value than this member has applied.
+    pub async fn set_setting(&self, name: &str, value: Value) -> Result<(), WriteError> {
+        let expected = self.operations.setting(name).version;
+        let command = Command::Set { name: name.to_owned(), expected, value };
+        self.handle.propose(command, WriteContext::default(), self.timeout).await.map(drop)
+    }
+}
+
 /// Keys and watches.
 impl Client {
     /// Returns a key's current value and metadata, or `None` if it does not exist. The read is linearizable.

@@ -99,7 +99,11 @@ impl Parameters {
                 chunk_bytes: self.chunk_bytes,
             },
             retention: self.auto_compacts.then_some(RETENTION),
-            archive: ArchiveConfig { resident_bytes: self.resident_bytes, block_bytes: self.block_bytes },
+            archive: ArchiveConfig {
+                resident_bytes: self.resident_bytes,
+                block_bytes: self.block_bytes,
+                backlog_bytes: 4 * self.resident_bytes + 20 * self.block_bytes,
+            },
             archive_interval: Duration::from_millis(30),
             // Keep this short, so that a lost snapshot transfer is retried within the run.
             timings: Timings { install_timeout: Duration::from_secs(3), ..config.timings },

@@ -9,7 +9,7 @@ use crate::history::{Block, BlockMark, HistoryError};
 use crate::packed::Packed;
 use crate::prefetch::prefetch;
 use crate::revisions::OldValue;
-use crate::view::View;
+use crate::view::{Reader, View};
 use crate::yield_now::yield_now;
 
 /// Approximate maximum bytes of values moved by one call to [`Archive::advance`].
@@ -49,6 +49,35 @@ impl Archive {
         self.advance_with_budget(Target::Current, view, self.config.resident_bytes).await
     }
 
+    /// Calls [`Archive::advance`] with the latest view, unless the history is being rebuilt. Calls may overlap.
+    pub async fn advance_latest(&self, reader: &Reader) -> Result<bool, HistoryError> {
+        let _guard = self.moving.lock().await;
+        if self.damaged().is_some() {
+            return Ok(false);
+        }
+        self.move_batch(Target::Current, reader.view(), self.config.resident_bytes).await
+    }
+
+    /// Returns the revision up to which old values must be moved to stay within
+    /// [`super::ArchiveConfig::backlog_bytes`], if any. The writer calls this between entries and then waits for
+    /// [`Archive::catch_up`], so that it cannot outrun the disk, as it would when it replays its log.
+    pub fn take_overdue(&self, reader: &Reader) -> Option<Revision> {
+        let (revision, superseded) = (reader.revision(), reader.superseded_bytes());
+        let mut inner = self.inner();
+        let (due, superseded_then) = inner.checkpoint;
+        if superseded.saturating_sub(superseded_then) < self.config.backlog_bytes / 2 {
+            return None;
+        }
+        inner.checkpoint = (revision, superseded);
+        (inner.current.moved < due).then_some(due)
+    }
+
+    /// Moves the values beyond the budget that were superseded up to `due`.
+    pub async fn catch_up(&self, reader: &Reader, due: Revision) -> Result<(), HistoryError> {
+        while self.moved() < due && !self.is_closed() && self.advance_latest(reader).await? {}
+        Ok(())
+    }
+
     /// Does the same as [`Archive::advance`] for the incoming state.
     pub async fn advance_incoming(&self, view: View) -> Result<bool, HistoryError> {
         self.advance_with_budget(Target::Incoming, view, self.config.resident_bytes).await
@@ -75,6 +104,38 @@ impl Archive {
         resident_bytes: u64,
     ) -> Result<bool, HistoryError> {
         let _guard = self.moving.lock().await;
+        self.move_batch(target, view, resident_bytes).await
+    }
+
+    /// Clears a history that begins far after `view`, so that the values in between can be moved to it.
+    ///
+    /// A restart begins at the latest snapshot, but the history may have been pruned by later compactions. It can only
+    /// be appended to, so all that was pruned would stay in memory until the log has been replayed. No value of a state
+    /// has been evicted while all blocks lie after it.
+    async fn clear_if_far_ahead(&self, view: &View) -> Result<(), HistoryError> {
+        let is_far_ahead = {
+            let inner = self.inner();
+            // The blocks of a received snapshot are ahead too, and their values have been evicted.
+            let has_received_snapshot = inner.incoming.epoch > 0;
+            !has_received_snapshot
+                && view.superseded_bytes() > self.config.backlog_bytes
+                && inner.blocks.values().next().is_some_and(|block| block.first > view.revision())
+        };
+        if is_far_ahead {
+            self.inner().blocks.clear();
+            self.history.clear().await.inspect_err(|error| self.mark_corrupt(error.clone()))?;
+        }
+        Ok(())
+    }
+
+    /// Implements [`Archive::advance`]. The caller holds `moving`.
+    async fn move_batch(
+        &self,
+        target: Target,
+        view: View,
+        resident_bytes: u64,
+    ) -> Result<bool, HistoryError> {
+        self.clear_if_far_ahead(&view).await?;
         if let Some(more) = self.adopt_existing_blocks(target, &view)? {
             return Ok(more);
         }

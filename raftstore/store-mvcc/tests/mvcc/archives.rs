@@ -15,7 +15,7 @@ use crate::commands::{apply, delete, put, txn};
 use crate::snapshots::frames;
 use crate::watches::drain;
 
-const CONFIG: ArchiveConfig = ArchiveConfig { resident_bytes: 50, block_bytes: 40 };
+const CONFIG: ArchiveConfig = ArchiveConfig { resident_bytes: 50, block_bytes: 40, backlog_bytes: u64::MAX };
 
 /// An in-memory history that returns corrupt blocks on demand.
 #[derive(Debug, Default)]
@@ -252,4 +252,28 @@ fn snapshot_pins_the_history_it_needs() {
     block_on(archive.prune_below(Revision(50))).expect("prune");
     let gone = block_on(early.read(&at(20)));
     assert!(matches!(gone, Err(ReadError::Compacted { .. })), "{gone:?}");
+}
+
+#[test]
+fn replay_evicts_old_values_even_if_the_history_was_pruned_later() {
+    let history: Arc<dyn History> = Arc::new(MemoryHistory::default());
+    let (archive, mut before, mut plain) = pair(history.clone());
+    for _ in 0..2 {
+        fill(&mut before);
+        fill(&mut plain);
+    }
+    advance(&archive, &before);
+    block_on(archive.prune_below(Revision(150))).expect("prune");
+
+    let config = ArchiveConfig { backlog_bytes: 200, ..CONFIG };
+    let archive = Arc::new(block_on(Archive::open(history, config)).expect("open archive"));
+    let mut replayed = Mvcc::with_archive(archive.clone());
+    for _ in 0..3 {
+        fill(&mut replayed);
+        if let Some(due) = archive.take_overdue(&replayed.reader()) {
+            block_on(archive.catch_up(&replayed.reader(), due)).expect("archive old values");
+        }
+    }
+    assert!(matches!(replayed.view().range(&at(20)), Err(ReadError::Unavailable(_))), "still in memory");
+    check_same(&replayed, &plain);
 }

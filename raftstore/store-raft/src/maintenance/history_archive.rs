@@ -1,8 +1,8 @@
 //! History archiving: moves old values from memory to the history database, frees compacted revisions, and
 //! rebuilds the history database when it is found to be corrupt.
 //!
-//! All of this runs in the background. It never delays a write, and a full or failing disk only causes values
-//! to stay in memory.
+//! All of this runs in the background. It delays writes only if it falls behind by more than
+//! [`store_mvcc::ArchiveConfig::backlog_bytes`], and a full or failing disk only causes values to stay in memory.
 
 use std::io;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ impl Archiver {
     async fn archive_next<E: Env>(&self, state: &ReplicaState<E>) -> Result<bool, HistoryError> {
         state.storage.archive.prune_below(state.storage.reader.compacted()).await?;
         let (blocks, started) = (state.storage.archive.block_count(), state.env.now());
-        let moved = state.storage.archive.advance(state.storage.reader.view()).await;
+        let moved = state.storage.archive.advance_latest(&state.storage.reader).await;
         if state.storage.archive.block_count() > blocks {
             state.storage.history_commits.observe(state.env.now().since(started));
         }

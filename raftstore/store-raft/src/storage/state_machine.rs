@@ -29,6 +29,8 @@ use crate::storage::snapshots::{
 
 /// Retry interval for writing a snapshot to a full disk.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
+/// The longest that apply waits for the history database at a time.
+const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of entries applied before their effects are published.
 const BATCH_ENTRIES_MAX: usize = 256;
 /// Threshold for counting an apply as slow: the default of etcd's `--warning-apply-duration`.
@@ -255,6 +257,19 @@ impl<E: Env> StateMachine<E> {
         }
     }
 
+    /// Waits while too many old values are in memory. A history database that fails or hangs does not stop the member.
+    async fn wait_for_archive(&mut self) {
+        let reader = self.mvcc().reader();
+        let Some(due) = self.archive.take_overdue(&reader) else { return };
+        let archive = self.archive.clone();
+        // Use a separate task, so that the timeout cannot leave a move half done.
+        let moving = E::Runtime::spawn(async move { archive.catch_up(&reader, due).await });
+        if !matches!(E::Runtime::timeout(ARCHIVE_WAIT_MAX, moving).await, Ok(Ok(Ok(())))) {
+            // The archiver meets the same error, and reports or repairs it.
+            tracing::debug!("failed to archive old values in time; keeping them in memory");
+        }
+    }
+
     /// Raises the cluster feature level to match the features that the state already uses.
     fn raise_feature_level(&self) {
         if self.extra.window.is_batched() {
@@ -356,6 +371,7 @@ impl<E: Env> RaftStateMachine<Config<E>> for StateMachine<E> {
             if let Some(error) = failed {
                 return Err(error);
             }
+            self.wait_for_archive().await;
         }
         Ok(())
     }
