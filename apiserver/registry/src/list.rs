@@ -13,7 +13,7 @@ use crate::codec::StoredObject;
 use crate::continue_token::{ContinueToken, list_expiry};
 use crate::history::NamespaceGuard;
 use crate::keys;
-use crate::options::{ListOptions, ReadAt, WatchFrom, WatchOptions};
+use crate::options::{ListOptions, ReadAt, WatchFrom, WatchOptions, is_page_full};
 use crate::recent::needs_history;
 use crate::registry::{READ_TIMEOUT, Registry, key_of, namespace_of};
 use crate::resources::projection::Projection;
@@ -133,7 +133,7 @@ impl Registry {
         selection.is_indexed().then(|| self.selector_indexes.get(&self.store, self.catalog(), kind))
     }
 
-    /// Scans `range` at a single revision until `limit` objects match.
+    /// Scans `range` at a single revision until the matching objects fill a page.
     async fn scan(
         &self,
         selection: &Selection,
@@ -144,35 +144,35 @@ impl Registry {
     ) -> Result<Scanned, ApiError> {
         let whole = selection.is_whole_collection();
         let counted = token.and_then(|token| token.remaining);
-        let mut items = Vec::new();
+        let failed = |error: ReadError| match token {
+            Some(token) if matches!(error, ReadError::Compacted { .. }) => token.expired(),
+            _ => store_errors::read_error(&error),
+        };
+        let (mut items, mut bytes) = (Vec::new(), 0);
         loop {
-            let page_limit = if whole && limit > 0 { limit } else { SCAN_PAGE };
+            let page_limit = if whole && limit > 0 { limit - items.len() as u64 } else { SCAN_PAGE };
             let page = Range { range: range.clone(), revision, limit: page_limit, count_only: false };
-            let read = if whole && limit > 0 && counted.is_none() {
-                self.store.read(&page, READ_TIMEOUT)
-            } else {
-                self.store.read_page(&page, READ_TIMEOUT)
-            };
-            let result = read.await.map_err(|error| match token {
-                Some(token) if matches!(error, ReadError::Compacted { .. }) => token.expired(),
-                _ => store_errors::read_error(&error),
-            })?;
+            let result = self.store.read_page(&page, READ_TIMEOUT).await.map_err(failed)?;
             let at = revision.unwrap_or(result.revision);
             revision = Some(at);
             let in_page = result.kvs.len() as u64;
             for (index, kv) in result.kvs.iter().enumerate() {
                 if selection.matches(kv).await? {
                     items.push(StoredObject::from_kv(kv));
+                    bytes += kv.value.len();
                 }
-                if limit > 0 && items.len() as u64 == limit {
-                    let left = result.count.saturating_sub(index as u64 + 1);
-                    let remaining = counted.map_or(left, |counted| counted.saturating_sub(limit));
-                    return Ok(Scanned {
-                        items,
-                        revision: at,
-                        next: (left > 0).then(|| keys::successor(&kv.key)),
-                        remaining: (left > 0 && whole).then_some(remaining),
-                    });
+                if is_page_full(limit, items.len(), bytes) && result.count > index as u64 + 1 {
+                    range.start = keys::successor(&kv.key);
+                    let next = Some(range.start.clone());
+                    let remaining = match counted {
+                        _ if !whole => None,
+                        Some(counted) => Some(counted.saturating_sub(items.len() as u64)),
+                        None => {
+                            let rest = Range { range, revision, limit: 0, count_only: true };
+                            Some(self.store.read(&rest, READ_TIMEOUT).await.map_err(failed)?.count)
+                        }
+                    };
+                    return Ok(Scanned { items, revision: at, next, remaining });
                 }
                 if !whole && (index + 1).is_multiple_of(YIELD_INTERVAL) {
                     tokio::task::yield_now().await;

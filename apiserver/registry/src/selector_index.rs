@@ -30,6 +30,7 @@ use self::subscribers::Subscribers;
 pub(crate) use self::subscribers::{SelectedChange, Step};
 use self::table::Table;
 use crate::follow::{Followed, follow, unpack};
+use crate::options::is_page_full;
 use crate::selection::Selection;
 use crate::selector_attributes::SelectorAttributes;
 use crate::{keys, store_errors};
@@ -159,15 +160,16 @@ impl SelectorIndex {
         let reached = self.reach(revision.unwrap_or_else(|| self.store.revision())).await?;
         let revision = revision.unwrap_or(reached);
         let terms = self.state.lock().table.as_ref()?.narrowest_terms(selection);
-        let mut kvs = Vec::new();
+        let (mut kvs, mut bytes) = (Vec::new(), 0);
         loop {
             let batch =
                 self.state.lock().table.as_ref()?.select(selection, terms.as_deref(), &range, revision)?;
             for (key, modified) in batch.selected {
                 let kv = self.read(&key, modified, revision).await?;
                 cooperate(&kv).await;
+                bytes += kv.value.len();
                 kvs.push(kv);
-                if kvs.len() as u64 == limit {
+                if is_page_full(limit, kvs.len(), bytes) {
                     range.start = keys::successor(&key);
                     let has_more = self.state.lock().table.as_ref()?.has_objects(&range, revision)?;
                     return Some(Selected { kvs, revision, has_more });

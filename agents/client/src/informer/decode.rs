@@ -1,8 +1,9 @@
 //! JSON preprocessing for objects on their way into an informer cache.
 
-use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 /// Returns the type and the object of a complete watch event in the layout that API servers write, without
 /// parsing the object. Returns `None` for any other layout.
@@ -68,6 +69,34 @@ pub(super) struct Names {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) resource_version: String,
+}
+
+/// An object with only the metadata that identifies it and determines when it is deleted.
+#[derive(Deserialize, Serialize)]
+struct Outline<'a> {
+    #[serde(borrow)]
+    metadata: OutlineMetadata<'a>,
+}
+
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct OutlineMetadata<'a> {
+    #[serde(default)]
+    name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<String>,
+    #[serde(default)]
+    resource_version: String,
+    #[serde(borrow)]
+    uid: Option<&'a RawValue>,
+    deletion_timestamp: Option<&'a RawValue>,
+    finalizers: Option<&'a RawValue>,
+    owner_references: Option<&'a RawValue>,
+}
+
+/// Reduces an object to its [`Outline`].
+pub(super) fn outline(object: &str) -> Result<String, serde_json::Error> {
+    serde_json::to_string(&serde_json::from_str::<Outline>(object)?)
 }
 
 /// Parses a resourceVersion. A malformed one is treated as 0.

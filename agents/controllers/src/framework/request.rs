@@ -2,6 +2,7 @@
 
 use client::kube::Client;
 use http::{Method, Request};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::action::ActionError;
@@ -55,13 +56,24 @@ pub(super) async fn send(
     content_type: &str,
     body: Option<&Value>,
 ) -> Result<Value, RequestError> {
+    send_as(client, method, path, content_type, body).await
+}
+
+/// Like [`send`], but decodes only the fields of the response that `T` has.
+pub(super) async fn send_as<T: DeserializeOwned>(
+    client: &Client,
+    method: Method,
+    path: &str,
+    content_type: &str,
+    body: Option<&Value>,
+) -> Result<T, RequestError> {
     let request = Request::builder()
         .method(method)
         .uri(path)
         .header("content-type", content_type)
         .body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())
         .map_err(|error| RequestError::Transport(error.to_string()))?;
-    match client.request::<Value>(request).await {
+    match client.request::<T>(request).await {
         Ok(object) => Ok(object),
         Err(client::kube::Error::Api(status)) => Err(RequestError::Status {
             code: status.code,

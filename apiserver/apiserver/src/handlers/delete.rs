@@ -6,7 +6,7 @@ use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, Path, object};
 use axum::body::Body;
 use http::StatusCode;
 use registry::options::Propagation;
-use registry::{DeleteOptions, Deleted};
+use registry::{DeleteOptions, Deleted, DeletedCollection};
 use serde_json::{Value, json};
 
 use crate::handlers::admit::RequestAdmission;
@@ -59,11 +59,15 @@ pub(crate) async fn delete_collection(resource: &ResourceRequest<'_>, body: Body
     let mut context = resource.context();
     context.dry_run |= dry_run;
     let admission_hook = RequestAdmission::new(resource, Operation::Delete, Some(raw_options));
-    let (items, revision) = server
+    let DeletedCollection { items, bytes, omitted, revision } = server
         .registry
         .delete_collection(&context, kind, resource.namespace(), &list, &options, &admission_hook)
         .await?;
-    let bytes = items.iter().map(|item| item.body().len()).sum();
+    if omitted > 0 {
+        resource
+            .call
+            .warn(format!("the response would be too large, so it omits {omitted} of the deleted objects"));
+    }
     resource.call.account.finish_handler(Some(bytes));
     encoder.list(json!({"resourceVersion": revision.to_string()}), Items::held(items)).await
 }

@@ -3,20 +3,38 @@
 //! Every attempt reads discovery afresh, so a kind that was registered a moment ago cannot be missed.
 
 use client::discovery::{ApiResource, discover};
-use client::json::items;
 use client::kube::Client;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::Method;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
 
 use crate::framework::action::{ActionError, ContentReport, Target};
-use crate::framework::request::{JSON, RequestError, get, send};
+use crate::framework::request::{JSON, RequestError, send_as};
 
 /// The number of objects listed per attempt. Any others are handled by the next attempt.
 const PAGE_SIZE: usize = 500;
 /// An attempt lists some 35 resources, or hundreds with CRDs. One after another on a busy master, that takes longer than
 /// a test suite takes to delete the next namespaces, and the queue grows without bound.
 const CONCURRENT_RESOURCES: usize = 8;
+
+/// What is needed of a page. Whole objects can take a hundred times their size when they are decoded.
+#[derive(Deserialize)]
+struct Page {
+    items: Option<Vec<Item>>,
+}
+
+#[derive(Deserialize)]
+struct Item {
+    metadata: ItemMetadata,
+}
+
+#[derive(Deserialize)]
+struct ItemMetadata {
+    name: String,
+    finalizers: Option<Vec<String>>,
+}
 
 /// Deletes all objects in `namespace`. Other kinds are deleted only once no pods remain, because pods depend on
 /// them.
@@ -67,53 +85,48 @@ async fn delete_resource(
     let mut report = ContentReport::default();
     let target = |name: &str| Target::new(resource.api_version(), resource.plural.clone(), namespace, name);
     let collection = target("").path();
-    let first_page = format!("{collection}?limit={PAGE_SIZE}");
-    let list = || get(client, &first_page);
+    let is_deleted_at_once = resource.supports(&["deletecollection"]);
     let name = format!("{}.{}", resource.plural, resource.group);
-    let Ok(before) = list().await else {
+    let Ok(before) = list(client, &collection, if is_deleted_at_once { 1 } else { PAGE_SIZE }).await else {
         report.deletion_failures.push(name);
         return Ok(report);
     };
-    let before = items(&before["items"]);
     if before.is_empty() {
         return Ok(report);
     }
     let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background"});
-    let paths = if resource.supports(&["deletecollection"]) {
+    let paths = if is_deleted_at_once {
         vec![collection.clone()]
     } else {
-        before
-            .iter()
-            .filter_map(|item| item["metadata"]["name"].as_str())
-            .map(|name| target(name).path())
-            .collect()
+        before.iter().map(|item| target(&item.metadata.name).path()).collect()
     };
     let mut failed = false;
     for path in paths {
-        match send(client, Method::DELETE, &path, JSON, Some(&options)).await {
+        match send_as::<IgnoredAny>(client, Method::DELETE, &path, JSON, Some(&options)).await {
             Ok(_) | Err(RequestError::Status { code: 404, .. }) => {}
             Err(RequestError::Status { code: 412, .. }) => return Err(ActionError::Fenced),
             Err(_) => failed = true,
         }
     }
-    let Ok(after) = list().await else {
+    let Ok(after) = list(client, &collection, PAGE_SIZE).await else {
         report.deletion_failures.push(name);
         return Ok(report);
     };
     if failed {
         report.deletion_failures.push(name.clone());
     }
-    let after = items(&after["items"]);
     if !after.is_empty() {
         report.remaining.insert(name, after.len());
     }
-    for item in after {
-        let finalizers = item["metadata"]["finalizers"].as_array().map(Vec::as_slice).unwrap_or_default();
-        for finalizer in finalizers.iter().filter_map(Value::as_str) {
-            *report.finalizers.entry(finalizer.to_owned()).or_default() += 1;
-        }
+    for finalizer in after.into_iter().flat_map(|item| item.metadata.finalizers.unwrap_or_default()) {
+        *report.finalizers.entry(finalizer).or_default() += 1;
     }
     Ok(report)
+}
+
+async fn list(client: &Client, collection: &str, limit: usize) -> Result<Vec<Item>, RequestError> {
+    let page: Page = send_as(client, Method::GET, &format!("{collection}?limit={limit}"), JSON, None).await?;
+    Ok(page.items.unwrap_or_default())
 }
 
 #[cfg(test)]
