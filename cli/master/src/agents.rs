@@ -19,7 +19,6 @@ use client::HeldLease;
 use cluster::pki::cluster_cas::api_bundle;
 use cluster::pki::reloading::Reloading;
 use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
-use component_base::host::Host;
 use component_base::{Impact, Job, Tasks};
 use controllers::kubernetes_service;
 use gateway::Gateway;
@@ -46,13 +45,6 @@ const INFORMERS: Job = Job::new(
 const REMEDY: &str = "check the host's CPU load, and restart this master if the problem persists";
 /// The interval at which a master rechecks the leader lease, in addition to change notifications.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The lowest default memory limit of the controller process.
-const DEFAULT_MEMORY_LIMIT_MIN: u64 = 512 << 20;
-
-/// Returns the default memory limit of the controller process: a quarter of the usable memory.
-pub(crate) fn default_memory_limit(size: Host) -> u64 {
-    (size.memory_bytes / 4).max(DEFAULT_MEMORY_LIMIT_MIN)
-}
 
 /// Starts the scheduler and the controllers, and the jobs that inform them. Every master keeps their informer
 /// caches warm, but they only act on the master that holds the leader lease.

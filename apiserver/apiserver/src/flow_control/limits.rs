@@ -153,6 +153,11 @@ impl Limits {
         Ok(())
     }
 
+    /// Returns the size of the cache of encoded list items. At most it holds the Table rows of about 150,000 pods.
+    pub fn list_cache_bytes(&self) -> usize {
+        (self.request_memory / 8).min(64 * MIB)
+    }
+
     /// Returns the seats that the priority levels share.
     pub(super) fn seats(&self) -> u64 {
         self.max_requests_inflight.saturating_add(self.max_mutating_requests_inflight).into()

@@ -15,8 +15,6 @@ use crate::request::negotiate::View;
 
 /// An entry is dropped when it has not been used for between one and two of these periods.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
-/// Holds the Table rows of about 150,000 pods.
-const LIST_ITEMS_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Covers the distance between watches that keep up.
 const EVENTS_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The memory of an entry without its key and encoding, including its share of the table.
@@ -49,16 +47,14 @@ pub(crate) struct EncodingCaches {
     pub(crate) events: EncodingCache,
 }
 
-impl Default for EncodingCaches {
-    fn default() -> Self {
+impl EncodingCaches {
+    pub(crate) fn new(list_items_bytes: usize) -> EncodingCaches {
         EncodingCaches {
-            list_items: EncodingCache::new(LIST_ITEMS_BYTES_MAX, Keep::Reused),
+            list_items: EncodingCache::new(list_items_bytes, Keep::Reused),
             events: EncodingCache::new(EVENTS_BYTES_MAX, Keep::Recent),
         }
     }
-}
 
-impl EncodingCaches {
     /// Drops unused entries until the future is dropped.
     pub(crate) async fn expire(&self) {
         loop {

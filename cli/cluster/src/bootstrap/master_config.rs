@@ -71,6 +71,11 @@ impl MasterConfig {
         self.dir.join("data")
     }
 
+    /// Returns whether the data directory has any content.
+    pub fn has_data(&self) -> bool {
+        std::fs::read_dir(self.data_dir()).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
     /// Returns the address at which the other masters reach this one.
     pub fn peer_address(&self) -> Result<SocketAddr> {
         let address = &self.member.peer_address;

@@ -7,19 +7,18 @@
 //! its errors.
 
 use anyhow::{Error, Result, anyhow};
-use store::{MemberId, Store};
+use store::{Builder, MemberId, Store};
 
 use crate::bootstrap::master_config::{MasterConfig, listen_error_context};
-use crate::flags::history::HistoryArgs;
 use crate::flags::timeouts::TimeoutArgs;
 use crate::pki::{peer_tls, x509};
 
 /// Starts the master's store member. If the master has no data, this waits until another master responds.
+/// `set_sizes` sets the limits of its space and memory.
 pub async fn start_member(
     config: &MasterConfig,
     timeouts: &TimeoutArgs,
-    history: &HistoryArgs,
-    resident_history_bytes: Option<u64>,
+    set_sizes: &dyn Fn(Builder) -> Builder,
 ) -> Result<Store> {
     x509::ensure_signed(&config.dir.join("peer.crt"), &config.pki.join("peer-ca.crt"))?;
     x509::ensure_signed(&config.dir.join("apiserver.crt"), &config.pki.join("ca.crt"))?;
@@ -33,11 +32,8 @@ pub async fn start_member(
             peer_tls::issued(&pki_dir, id, address.ip(), &[dir.join("peer.crt")])
         }
     };
-    let mut builder = timeouts.apply(config.store_builder(&config.data_dir()))?.listen_peers(address);
-    if let Some(bytes) = resident_history_bytes {
-        builder = builder.resident_history_bytes(bytes);
-    }
-    let started = history.apply(builder).per_member_tls(move |id| Ok(load_tls(id)?)).start().await;
+    let builder = timeouts.apply(config.store_builder(&config.data_dir()))?.listen_peers(address);
+    let started = set_sizes(builder).per_member_tls(move |id| Ok(load_tls(id)?)).start().await;
     started.map_err(|error| explain(config, error))
 }
 

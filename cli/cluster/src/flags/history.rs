@@ -1,11 +1,11 @@
-//! The flags of `xebec master` and `xebec up` that set how much history is kept. The counterpart is etcd's
-//! `--auto-compaction-retention`.
+//! The flags of `xebec master` and `xebec up` that set how much the store keeps. The counterparts are etcd's
+//! `--auto-compaction-retention` and `--quota-backend-bytes`.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use store::{Builder, Retention};
+use store::Retention;
 
 use crate::flags::duration::duration;
 
@@ -13,8 +13,6 @@ use crate::flags::duration::duration;
 const RETENTION_MIN: Duration = Duration::from_secs(300);
 /// The store's own hard limit, so that a longer retention alone does not raise the worst case.
 const SIZE_DEFAULT_MIB: u64 = 1024;
-/// The part of the storage quota that history can never take, as with the store's defaults.
-const LIVE_BYTES: u64 = 1 << 30;
 
 /// How much history the masters keep.
 #[derive(Args, Clone, Debug)]
@@ -28,6 +26,11 @@ pub struct HistoryArgs {
     #[arg(long, value_name = "MIB", requires = "history_retention", help_heading = "History")]
     #[arg(value_parser = clap::value_parser!(u64).range(64..=8192))]
     history_size: Option<u64>,
+    /// Size of all objects at which the store is full. The lowest value of all masters applies. With more than the
+    /// default, a master can run out of memory [default: follows the usable memory: 69 for 512 MiB, 373 for 2 GiB].
+    #[arg(long, value_name = "MIB", help_heading = "Limits")]
+    #[arg(value_parser = clap::value_parser!(u64).range(4..=65_536))]
+    pub store_quota: Option<u64>,
 }
 
 fn retention(text: &str) -> Result<Duration> {
@@ -37,19 +40,18 @@ fn retention(text: &str) -> Result<Duration> {
 }
 
 impl HistoryArgs {
-    /// Sets the store's compaction policy, and a quota that has room for the history.
-    pub fn apply(&self, builder: Builder) -> Builder {
-        let Some(age) = self.history_retention else { return builder };
+    /// Returns the store's compaction policy.
+    pub fn retention(&self) -> Retention {
+        let Some(age) = self.history_retention else { return Retention::default() };
         let bytes = self.history_size.unwrap_or(SIZE_DEFAULT_MIB) << 20;
-        let retention =
-            Retention { min_age: age, max_age: age, bytes, bytes_hard: bytes, revisions: u64::MAX };
-        builder.auto_compaction(Some(retention)).quota_bytes(bytes + LIVE_BYTES)
+        Retention { min_age: age, max_age: age, bytes, bytes_hard: bytes, revisions: u64::MAX }
     }
 
     /// Returns the flags that are set, for the command line of a master.
     pub fn to_args(&self) -> Vec<String> {
         let retention = self.history_retention.map(|age| format!("--history-retention={}s", age.as_secs()));
         let size = self.history_size.map(|mib| format!("--history-size={mib}"));
-        retention.into_iter().chain(size).collect()
+        let quota = self.store_quota.map(|mib| format!("--store-quota={mib}"));
+        retention.into_iter().chain(size).chain(quota).collect()
     }
 }
