@@ -58,6 +58,14 @@ impl Api {
         Ok(reply.json())
     }
 
+    /// Returns an asynchronous client that keeps its connection, and accepts responses of any size.
+    pub fn connect(&self) -> Result<rest::Api> {
+        let direct = Direct { token: self.token.as_deref(), ..Direct::default() };
+        let mut client = rest::Api::direct(&self.url, &self.tls, direct)?;
+        client.response_bytes_max = usize::MAX;
+        Ok(client)
+    }
+
     /// Sends a GET request.
     pub fn get(&self, path: &str) -> Result<Value> {
         self.send(Method::GET, path, None)

@@ -19,6 +19,7 @@ pub mod kubectl;
 pub mod latency;
 pub mod leaks;
 pub mod masters;
+pub mod memory_limit;
 pub mod programs;
 pub mod registry;
 pub mod runner;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -12,6 +13,7 @@ use testbed::process::{ChildGuard, Signal};
 
 use crate::api::Api;
 use crate::binary::{Output, binary};
+use crate::memory_limit::MemoryLimit;
 use crate::scenario::eventually;
 
 const BRIDGE: &str = "xmst";
@@ -26,6 +28,8 @@ pub struct Masters {
     root: tempfile::TempDir,
     /// Variables for all processes started from now on.
     pub env: Vec<(&'static str, String)>,
+    /// The memory of the first hosts, for the masters started from now on.
+    pub memory: Vec<Arc<MemoryLimit>>,
 }
 
 impl Masters {
@@ -41,6 +45,7 @@ impl Masters {
             _bridge: bridge,
             root,
             env: Vec::new(),
+            memory: Vec::new(),
         })
     }
 
@@ -84,8 +89,7 @@ impl Masters {
         fs::read_to_string(self.dir(host).with_extension("log")).unwrap_or_default()
     }
 
-    fn command(&self, program: &Path, args: &[&str]) -> Command {
-        let mut command = Command::new(program);
+    fn command(&self, mut command: Command, args: &[&str]) -> Command {
         command.args(args).envs(self.env.clone());
         command.current_dir(self.root.path()).env_remove("KUBECONFIG").stdin(Stdio::null());
         command
@@ -93,7 +97,7 @@ impl Masters {
 
     /// Runs `xebec` on a host to completion.
     pub fn run(&self, host: usize, args: &[&str]) -> Result<Output> {
-        let mut command = self.command(&binary()?.canonicalize()?, args);
+        let mut command = self.command(Command::new(binary()?.canonicalize()?), args);
         Ok(self.hosts[host].namespace().run(|| command.output())??.into())
     }
 
@@ -102,14 +106,17 @@ impl Masters {
         let (name, dir) = (self.name(host), self.path(self.name(host)));
         let log = self.dir(host).with_extension("log");
         let args = [&[subcommand, "--name", name, "--dir", &dir], flags].concat();
-        let mut command = self.command(&program.canonicalize()?, &args);
+        let program = program.canonicalize()?;
+        let command =
+            self.memory.get(host).map_or_else(|| Command::new(&program), |limit| limit.command(&program));
+        let mut command = self.command(command, &args);
         self.running[host] = Some(ChildGuard::spawn(&mut command, &log, Some(self.hosts[host].namespace()))?);
         Ok(())
     }
 
     /// Starts `xebec` on a host in addition to the host's own process.
     pub fn spawn_beside(&self, host: usize, args: &[&str]) -> Result<ChildGuard> {
-        let mut command = self.command(&binary()?.canonicalize()?, args);
+        let mut command = self.command(Command::new(binary()?.canonicalize()?), args);
         ChildGuard::spawn(&mut command, Path::new("/dev/null"), Some(self.hosts[host].namespace()))
     }
 

@@ -6,6 +6,7 @@ mod applications;
 mod backups;
 mod bad_input;
 mod benchmarks;
+mod capacity;
 mod cli;
 mod containers;
 mod controller_faults;
@@ -124,6 +125,7 @@ fn main() -> ExitCode {
         Group::new(node::SERIAL_SCENARIOS).serial(),
         Group::new(tenants::SCENARIOS).serial(),
         Group::new(tenants::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
+        Group::new(capacity::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(benchmarks::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(store_faults::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(drills::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
