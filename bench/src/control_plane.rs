@@ -9,14 +9,15 @@ mod client;
 mod failover;
 mod hollow_node;
 mod meter;
+mod reduction;
 mod report;
 mod scale;
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use http::Method;
 use serde_json::json;
@@ -67,6 +68,10 @@ pub struct Scale {
     /// Number of hollow nodes. Each holds up to four connections, which `ulimit -n` must allow.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     nodes: u32,
+    /// Number of nodes that watch all other nodes, as Xebec's workers do [default: all]. Their lists cost the square of
+    /// the number of nodes, which takes most of the time of a large run.
+    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..))]
+    peer_watchers: Option<u32>,
     /// Number of pods, in Deployments of 100.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pods: u32,
@@ -84,6 +89,10 @@ pub struct Scale {
     /// receives the holder in $HOLDER_NAME and $HOLDER_URL. Each master must be a cluster in the kubeconfig.
     #[arg(long, value_name = "COMMAND")]
     failover: Option<String>,
+    /// Test the recovery from too many nodes: run all of them for the time of --steady, then stop and delete all but
+    /// this many. The cluster must recover within --timeout. Until then, requests may be slow or refused.
+    #[arg(long, value_name = "NODES", conflicts_with = "failover", value_parser = clap::value_parser!(u32).range(1..))]
+    reduce_to: Option<u32>,
 }
 
 /// Runs `xebec bench api`. Returns `false` if any operation failed.
@@ -95,14 +104,24 @@ pub fn run_api(options: &Api, out: &mut dyn Write) -> Result<bool> {
 
 /// Runs `xebec bench scale`. Returns `false` if any operation failed or an objective was missed.
 pub fn run_scale(options: &Scale, out: &mut dyn Write) -> Result<bool> {
+    ensure!(options.reduce_to < Some(options.nodes), "--reduce-to must be less than --nodes");
+    let timeout = Duration::from_secs(options.timeout.into());
     let plan = scale::Plan {
         nodes: options.nodes as usize,
+        peer_watchers: options.peer_watchers.unwrap_or(options.nodes) as usize,
         pods: options.pods as usize,
-        timeout: std::time::Duration::from_secs(options.timeout.into()),
+        timeout,
+        reduction: options.reduce_to.map(|remaining| reduction::Reduction {
+            hold: Duration::from_secs(options.steady.into()),
+            remaining: remaining as usize,
+            timeout,
+        }),
         steady_seconds: options.steady as usize,
         preloads: options.preload,
         failover: options.failover.clone(),
     };
+    let reduced = options.reduce_to.map(|nodes| format!(", reduced to {nodes} nodes")).unwrap_or_default();
+    let watchers = options.peer_watchers.map(|nodes| format!(", {nodes} peer watchers")).unwrap_or_default();
     let preloaded = if plan.preloads { ", preloaded" } else { "" };
     let workloads = async |client: &Client, meter: &mut Meter| scale::run(client, meter, &plan).await;
     run(
@@ -110,7 +129,7 @@ pub fn run_scale(options: &Scale, out: &mut dyn Write) -> Result<bool> {
         // The hollow nodes must not delay the clients that are measured.
         Builder::new_multi_thread(),
         "scale",
-        format!("{} nodes, {} pods{preloaded}", plan.nodes, plan.pods),
+        format!("{} nodes, {} pods{preloaded}{watchers}{reduced}", plan.nodes, plan.pods),
         workloads,
         out,
     )
@@ -141,11 +160,11 @@ fn run(
         let deleted = if target.keep { Ok(()) } else { interruptible(clean_up(&client)).await };
         outcome.and(deleted).map(|()| version)
     })?;
-    let objectives_met = meter.objectives_met();
+    let has_passed = meter.has_passed();
     let (measurements, verdicts) = meter.finish();
     let run = Run { system: target.name.clone(), version, size, measurements, verdicts };
     report::record(&dir, &namespace, &run, earlier, out)?;
-    Ok(objectives_met && run.measurements.iter().all(|measurement| measurement.errors == 0))
+    Ok(has_passed)
 }
 
 /// Runs `work`, or fails on SIGINT or SIGTERM.

@@ -61,7 +61,13 @@ impl HollowKubelet {
         config.node_taints.push(taint);
         let mut node = status::object(&config, &MACHINE, MACHINE.unreserved(Reserved::default()), env::now());
         node.status = Some(node_status(&config, &NodeStatus::default()));
-        Api::all(informers.client()).create(&PostParams::default(), &node).await?;
+        let mut backoff = lease::RETRY;
+        while let Err(error) = Api::all(informers.client()).create(&PostParams::default(), &node).await {
+            match error {
+                kube::Error::Api(status) if status.code == 429 => backoff.wait().await,
+                error => return Err(error),
+            }
+        }
         informers.of::<Service>();
         let nodes = informers.selected(&format!("metadata.name={name}"));
         let pods = informers.selected(&format!("spec.nodeName={name}"));

@@ -4,27 +4,28 @@
 //! On Xebec, each has its own certificate and connections. Elsewhere they use the kubeconfig's credentials, and have only
 //! the watches of upstream's kubelet and kube-proxy. Their requests are measured from outside the agents.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use client::k8s_openapi::ByteString;
-use client::k8s_openapi::api::core::v1::Taint;
+use client::k8s_openapi::api::core::v1::{Node, Taint};
 use client::kube::{self, client::Body};
 use client::{ClientTls, ConnectConfig, Connection, Informers, Trust};
 use component_base::Backoff;
 use endpoints::status::{STATUS_PATH, Status};
+use futures::future::join3;
 use http::{Method, Request, Response};
 use kubelet::hollow::HollowKubelet;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-use super::client::Client;
+use super::client::{Client, pod_spec};
 use super::meter::Outcomes;
 
 /// The key of the label and the taint that reserve a node for one run. The value is the run's namespace.
@@ -61,6 +62,8 @@ pub(super) struct Fleet {
     pub(super) watches: Mutex<Vec<BTreeMap<String, (u64, Instant)>>>,
     /// The number of pages that the nodes have listed.
     pub(super) lists: AtomicUsize,
+    /// The nodes that have seen themselves marked as `Unknown` while they were running.
+    pub(super) lost: Mutex<BTreeSet<usize>>,
 }
 
 impl Fleet {
@@ -88,6 +91,7 @@ impl Fleet {
             heartbeats: Mutex::default(),
             watches,
             lists: AtomicUsize::new(0),
+            lost: Mutex::default(),
         }))
     }
 }
@@ -130,6 +134,8 @@ impl Tap {
 }
 
 pub(super) struct HollowNode {
+    pub(super) name: String,
+    stopped: Notify,
     informers: Informers,
     kubelet: HollowKubelet,
     namespace: String,
@@ -163,7 +169,13 @@ impl HollowNode {
             timeout(START_TIMEOUT, Box::pin(HollowKubelet::register(&informers, &name, taint))).await;
         let kubelet = registered.context("a node could not list its pods")??;
         proxy::start_hollow(&informers, &name);
-        Ok(Arc::new(HollowNode { informers, kubelet, namespace, fleet }))
+        let shared = fleet.clone();
+        informers.selected::<Node>(&format!("metadata.name={name}")).on_change(move |change| {
+            if change.new.as_deref().is_some_and(is_unknown) {
+                shared.lost.lock().insert(index);
+            }
+        });
+        Ok(Arc::new(HollowNode { name, stopped: Notify::new(), informers, kubelet, namespace, fleet }))
     }
 
     /// Starts the watches that only Xebec's workers have.
@@ -174,13 +186,24 @@ impl HollowNode {
             .context("a node could not list the others")
     }
 
-    /// Runs until the future is dropped.
+    /// Runs until [`HollowNode::stop`] is called, or the future is dropped.
     pub(super) async fn run(self: Arc<HollowNode>) {
-        tokio::join!(
-            self.kubelet.send_heartbeats(self.fleet.nodes),
-            self.run_pods(),
-            self.discover_masters()
-        );
+        let work =
+            join3(self.kubelet.send_heartbeats(self.fleet.nodes), self.run_pods(), self.discover_masters());
+        tokio::select! {
+            _ = work => {}
+            () = self.stopped.notified() => {}
+        }
+    }
+
+    /// Ends the node's requests. Its watches and connections end when it is dropped.
+    pub(super) fn stop(&self) {
+        self.stopped.notify_one();
+    }
+
+    /// Returns whether none of the node's informers reports a problem.
+    pub(super) fn is_watching(&self) -> bool {
+        self.informers.health().reports().iter().all(|report| report.problem.is_none())
     }
 
     async fn run_pods(&self) {
@@ -206,6 +229,24 @@ impl HollowNode {
             read(MASTERS).await;
         }
     }
+}
+
+fn is_unknown(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "Unknown")
+}
+
+/// Creates a Deployment whose pods have the label `app=name`, and run on the hollow nodes.
+pub(super) async fn create_deployment(client: &Client, name: &str, replicas: usize) -> Result<()> {
+    let mut spec = pod_spec();
+    spec["nodeSelector"] = json!({RUN_KEY: client.namespace});
+    spec["tolerations"] = json!([{"key": RUN_KEY, "operator": "Exists"}]);
+    let deployment = json!({"metadata": {"name": name}, "spec": {
+        "replicas": replicas,
+        "selector": {"matchLabels": {"app": name}},
+        "template": {"metadata": {"labels": {"app": name}}, "spec": spec},
+    }});
+    client.create(&format!("/apis/apps/v1/namespaces/{}/deployments", client.namespace), &deployment).await
 }
 
 /// Connects as the node `name`, with a certificate that the administrator approves.

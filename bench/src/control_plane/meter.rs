@@ -56,6 +56,11 @@ pub(super) struct Outcomes {
 }
 
 impl Outcomes {
+    /// Returns the number of operations that succeeded within `limit`.
+    pub(super) fn count_within(&self, limit: Duration) -> usize {
+        self.milliseconds.iter().filter(|latency| **latency <= limit.as_secs_f64() * 1e3).count()
+    }
+
     pub(super) fn record(&mut self, outcome: Result<Duration>) {
         match outcome {
             Ok(latency) => self.milliseconds.push(latency.as_secs_f64() * 1e3),
@@ -108,11 +113,18 @@ pub(super) struct Meter {
     pids: Vec<u32>,
     measurements: Vec<Measurement>,
     verdicts: Vec<String>,
+    /// Whether the run overloads the server on purpose, so that only its verdicts count.
+    pub(super) tolerates_errors: bool,
 }
 
 impl Meter {
     pub(super) fn new(pids: &[u32]) -> Result<Meter> {
-        let meter = Meter { pids: pids.to_vec(), measurements: Vec::new(), verdicts: Vec::new() };
+        let meter = Meter {
+            pids: pids.to_vec(),
+            measurements: Vec::new(),
+            verdicts: Vec::new(),
+            tolerates_errors: false,
+        };
         meter.total(process::cpu_seconds)?;
         Ok(meter)
     }
@@ -153,8 +165,11 @@ impl Meter {
         Ok(())
     }
 
-    pub(super) fn objectives_met(&self) -> bool {
-        !self.verdicts.iter().any(|verdict| verdict.starts_with("FAIL"))
+    /// Returns whether all objectives were met, and no operation failed unexpectedly.
+    pub(super) fn has_passed(&self) -> bool {
+        let has_errors = self.measurements.iter().any(|measurement| measurement.errors > 0);
+        (self.tolerates_errors || !has_errors)
+            && !self.verdicts.iter().any(|verdict| verdict.starts_with("FAIL"))
     }
 
     /// Runs `operation` for each index below `total`, `clients` at a time.

@@ -11,8 +11,9 @@ use tokio::task::JoinSet;
 
 use super::client::{Client, JSON, pod_spec};
 use super::failover;
-use super::hollow_node::{Fleet, HEARTBEAT, HollowNode, RUN_KEY};
+use super::hollow_node::{Fleet, HEARTBEAT, HollowNode, create_deployment};
 use super::meter::{self, Interval, Meter, Outcomes, resident_mib};
+use super::reduction::Reduction;
 use crate::process::cpu_seconds;
 
 const REGISTRATION_CLIENTS: usize = 16;
@@ -34,15 +35,18 @@ pub(super) const STEADY_PATCH: &str = "patch Pod, steady state";
 /// The size of a run.
 pub(super) struct Plan {
     pub(super) nodes: usize,
+    pub(super) peer_watchers: usize,
     pub(super) pods: usize,
     pub(super) timeout: Duration,
     pub(super) steady_seconds: usize,
     pub(super) preloads: bool,
+    pub(super) reduction: Option<Reduction>,
     /// The shell command that kills the lease holder.
     pub(super) failover: Option<String>,
 }
 
 pub(super) async fn run(client: &Client, meter: &mut Meter, plan: &Plan) -> Result<()> {
+    meter.tolerates_errors = plan.reduction.is_some();
     let control = client.with_own_connections()?;
     let workloads = Box::pin(workloads(client, &control, meter, plan));
     if plan.failover.is_some() {
@@ -70,16 +74,19 @@ async fn workloads(client: &Client, control: &Client, meter: &mut Meter, plan: &
         Ok(())
     };
     meter.measure("register a node", REGISTRATION_CLIENTS, plan.nodes, register).await?;
-    let nodes = nodes.take();
+    let mut nodes = nodes.take();
     ensure!(!nodes.is_empty(), "no node could be registered");
     // Lets the controllers remove the taint that every new node has.
     tokio::time::sleep(HEARTBEAT).await;
     // Only now, because each new node is an event for all others, and no real cluster grows this fast.
     if fleet.xebec.is_some() {
         meter
-            .measure("list the other nodes", PEER_LIST_CLIENTS, nodes.len(), |index| {
-                nodes[index].watch_peers()
-            })
+            .measure(
+                "list the other nodes",
+                PEER_LIST_CLIENTS,
+                nodes.len().min(plan.peer_watchers),
+                |index| nodes[index].watch_peers(),
+            )
             .await?;
     }
 
@@ -96,12 +103,25 @@ async fn workloads(client: &Client, control: &Client, meter: &mut Meter, plan: &
     let outcomes = std::mem::take(&mut *fleet.heartbeats.lock());
     meter.stop(heartbeats, outcomes)?;
 
-    steady_state(client, meter, plan, &fleet, &pods).await?;
-    meter.note_growth("KiB per pod", resident_mib, &memory, 1024.0 / pods.len() as f64)?;
+    if let Some(reduction) = &plan.reduction {
+        ensure!(
+            nodes.len() == plan.nodes,
+            "only {} of {} nodes could be registered",
+            nodes.len(),
+            plan.nodes
+        );
+        meter.verdict(pods.len() == plan.pods, &format!("{} nodes had {} pods", nodes.len(), pods.len()));
+        Box::pin(reduction.run(client, meter, &fleet, &mut nodes)).await?;
+    } else {
+        steady_state(client, meter, plan, &fleet, &pods).await?;
+        meter.note_growth("KiB per pod", resident_mib, &memory, 1024.0 / pods.len() as f64)?;
+    }
+    let lost = fleet.lost.lock().len();
+    meter.verdict(lost == 0, &format!("{lost} running nodes were marked as lost"));
     if let Some(first) = first_leader {
         let last = control.leader().await.ok().map(|leader| leader.term);
         let shown = last.map_or("unknown".to_owned(), |term| term.to_string());
-        let text = format!("no elections (term {} at the start, {shown} after the steady state)", first.term);
+        let text = format!("no elections (term {} at the start, {shown} at the end)", first.term);
         meter.verdict(last == Some(first.term), &text);
     }
     match &plan.failover {
@@ -198,20 +218,9 @@ async fn deploy(
     plan: &Plan,
     mut running: mpsc::Receiver<(String, Instant)>,
 ) -> Result<Vec<String>> {
-    let mut spec = pod_spec();
-    spec["nodeSelector"] = json!({RUN_KEY: client.namespace});
-    spec["tolerations"] = json!([{"key": RUN_KEY, "operator": "Exists"}]);
     let (mut interval, started) = (meter.start(DEPLOY)?, Instant::now());
     for first in (0..plan.pods).step_by(DEPLOYMENT_REPLICAS) {
-        let name = format!("d{first}");
-        let deployment = json!({"metadata": {"name": name}, "spec": {
-            "replicas": DEPLOYMENT_REPLICAS.min(plan.pods - first),
-            "selector": {"matchLabels": {"app": name}},
-            "template": {"metadata": {"labels": {"app": name}}, "spec": spec},
-        }});
-        client
-            .create(&format!("/apis/apps/v1/namespaces/{}/deployments", client.namespace), &deployment)
-            .await?;
+        create_deployment(client, &format!("d{first}"), DEPLOYMENT_REPLICAS.min(plan.pods - first)).await?;
     }
     let (mut pods, mut outcomes) = (Vec::new(), Outcomes::default());
     while pods.len() < plan.pods && started.elapsed() < plan.timeout {
