@@ -60,6 +60,8 @@ pub(crate) struct ServerState {
     pub(crate) flow_control: FlowControl,
     pub(crate) nodes: Option<Arc<dyn NodeDialer>>,
     pub(crate) node_activity: NodeActivity,
+    /// The last report of this master's scheduler and controllers.
+    pub(crate) controller_backlog: tokio::sync::watch::Sender<Option<endpoints::pressure::Backlog>>,
     pub(crate) audit: Option<Arc<dyn AuditSink>>,
     pub(crate) abandoned: AbandonedRequests,
     pub(crate) tasks: Tasks,
