@@ -73,6 +73,9 @@ impl FilterChain {
     /// Handles one request. Errors and panics become `Status` responses. Dropping the future ends the request as
     /// [`cancellation`] describes.
     pub(crate) async fn serve(self: &Arc<Self>, peer: &Arc<Peer>, request: Request<Body>) -> Response<Body> {
+        if let Some(refusal) = overload::repeat_refusal(&self.server, peer, &request) {
+            return refusal;
+        }
         let lifetime = Arc::new(Lifetime::default());
         let work = Arc::clone(self).respond(Arc::clone(peer), request, Arc::clone(&lifetime)).boxed();
         Exchange::new(&self.server, lifetime, work).await
@@ -211,16 +214,7 @@ impl FilterChain {
         flow: &mut priority_and_fairness::Outcome,
         lifetime: &Lifetime,
     ) -> HandlerResult {
-        let (arrived, intake) = (Instant::now(), &self.server.flow_control.intake);
-        if let Some(user) = peer.refused_user(request.headers())
-            && let Some(origin) = overload::origin(&user, info)
-            && let Err(refusal) = intake.check(&origin)
-        {
-            flow.is_terminated = true;
-            audit_context.user = user;
-            audit_context.begin(info, request).await;
-            return Err(refusal);
-        }
+        let arrived = Instant::now();
         let caller = authentication::authenticate(&self.server, peer, info, request.headers()).await?;
         if let Some(OnAuthenticated(notify)) = request.extensions_mut().remove()
             && caller.name != auth::ANONYMOUS
@@ -233,10 +227,11 @@ impl FilterChain {
         audit_context.impersonated = (user != audit_context.user).then(|| user.clone());
         let origin = overload::origin(&user, info);
         if let Some(origin) = &origin
-            && let Err(refusal) = intake.check(origin)
+            && self.server.flow_control.intake.refuses(origin)
         {
+            let refusal = origin.refusal();
             flow.is_terminated = true;
-            peer.remember_refusal(request.headers(), &audit_context.user);
+            overload::remember_refusal(peer, request.headers(), user, &refusal);
             return Err(refusal);
         }
         let query = Query::parse(request.uri().query().unwrap_or_default());

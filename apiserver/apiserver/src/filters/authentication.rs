@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use apimachinery::{ApiError, StatusReason};
 use auth::{AuthnError, ClientCertificate, Credentials, Impersonation, UserInfo};
+use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
@@ -21,32 +22,25 @@ pub(crate) enum Peer {
         address: SocketAddr,
         /// Client certificate, with the result of verifying its chain.
         certificate: Option<ClientCertificate>,
-        /// The `Authorization` header of a request that was refused as excess, and its user.
-        refused: Mutex<Option<Box<(HeaderValue, UserInfo)>>>,
+        /// The latest request that was refused as excess.
+        refused: Mutex<Option<Box<Refused>>>,
     },
     /// A component in this process, with the identity assigned to it at startup.
     InProcess(UserInfo),
 }
 
+/// What a connection needs to repeat a refusal. The credential may have been revoked since, so it must grant nothing.
+#[derive(Debug)]
+pub(crate) struct Refused {
+    pub(super) authorization: Option<HeaderValue>,
+    pub(super) user: UserInfo,
+    /// The `Status` as JSON.
+    pub(super) status: Bytes,
+}
+
 impl Peer {
     pub(crate) fn tls(address: SocketAddr, certificate: Option<ClientCertificate>) -> Peer {
         Peer::Tls { address, certificate, refused: Mutex::default() }
-    }
-
-    /// Notes that a request with `headers` was authenticated as `user` and then refused as excess.
-    pub(super) fn remember_refusal(&self, headers: &HeaderMap, user: &UserInfo) {
-        if let (Peer::Tls { refused, .. }, Some(token)) = (self, headers.get(AUTHORIZATION)) {
-            *refused.lock() = Some(Box::new((token.clone(), user.clone())));
-        }
-    }
-
-    /// Returns the user who had the token in `headers` when it was last refused. Verifying a token costs several times
-    /// what a refusal does. The token may have been revoked since, so the result must only be used to refuse.
-    pub(super) fn refused_user(&self, headers: &HeaderMap) -> Option<UserInfo> {
-        let Peer::Tls { refused, .. } = self else { return None };
-        let refused = refused.lock();
-        let (token, user) = refused.as_deref()?;
-        (headers.get(AUTHORIZATION) == Some(token)).then(|| user.clone())
     }
 
     pub(super) fn ip(&self) -> Option<IpAddr> {

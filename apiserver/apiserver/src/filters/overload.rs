@@ -7,16 +7,22 @@ use apimachinery::ApiError;
 use auth::UserInfo;
 use axum::body::Body;
 use cluster_probes::Mutant;
+use http::header::{AUTHORIZATION, RETRY_AFTER};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::Body as _;
 use tokio::time::Instant;
 
+use super::authentication::{Peer, Refused};
 use super::priority_and_fairness::{Outcome, is_component, takes_seats};
 use crate::change_feed;
 use crate::flow_control::{NODES, Origin, SMALL_BYTES, tenant_of};
 use crate::request::call::ApiCall;
 use crate::request::info::RequestInfo;
+use crate::response;
 use crate::state::ServerState;
 
+/// With this header, a credential does not tell whose request it is.
+const IMPERSONATE_USER: &str = "impersonate-user";
 /// The user as which a master calls its own API server.
 const LOOPBACK_USER: &str = "system:apiserver";
 /// The bytes of a write that cost as much as a small request.
@@ -57,6 +63,42 @@ fn is_reserved(user: &UserInfo, info: &RequestInfo) -> bool {
         ("get", "", "namespaces") | ("list", "", "nodes") => user.in_group(auth::MASTERS),
         _ => false,
     }
+}
+
+/// Notes that a request of `user` with `headers` was refused as excess, for [`repeat_refusal`].
+pub(super) fn remember_refusal(peer: &Peer, headers: &HeaderMap, user: UserInfo, refusal: &ApiError) {
+    if let Peer::Tls { refused, .. } = peer
+        && !headers.contains_key(IMPERSONATE_USER)
+    {
+        let authorization = headers.get(AUTHORIZATION).cloned();
+        let status = refusal.to_status_value().to_string().into();
+        *refused.lock() = Some(Box::new(Refused { authorization, user, status }));
+    }
+}
+
+/// Refuses further excess from the same connection and credential without the filter chain, unless requests are audited.
+/// At ten times the capacity, nine passes through the chain would cost as much as the one request that is served.
+pub(super) fn repeat_refusal(
+    server: &ServerState,
+    peer: &Peer,
+    request: &Request<Body>,
+) -> Option<Response<Body>> {
+    let Peer::Tls { refused, .. } = peer else { return None };
+    let refused = refused.lock();
+    let Refused { authorization, user, status } = refused.as_deref()?;
+    let (headers, uri) = (request.headers(), request.uri());
+    let is_same_user =
+        headers.get(AUTHORIZATION) == authorization.as_ref() && !headers.contains_key(IMPERSONATE_USER);
+    if !is_same_user || server.audit.is_some() {
+        return None;
+    }
+    let info = RequestInfo::parse(request.method(), uri.path(), uri.query().unwrap_or_default());
+    if !server.flow_control.intake.refuses(&origin(user, &info)?) {
+        return None;
+    }
+    let mut response = response::bytes(StatusCode::TOO_MANY_REQUESTS, "application/json", status.clone());
+    response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    Some(response)
 }
 
 /// Waits until the request, whose body has `body_bytes`, may start. Fails with 429 if it is excess, and with 504 at its

@@ -115,6 +115,14 @@ impl Account {
         Ok(())
     }
 
+    /// Waits for a turn to encode a chunk of watch events. Thousands of watches that each did so at once would delay all
+    /// requests by seconds.
+    pub(crate) async fn pace_events(&self) {
+        if let Some(origin) = &self.origin {
+            self.intake.pace_events(&origin.tenant).await;
+        }
+    }
+
     /// Hands over the request's place in its tenant's window, which it would otherwise return with its seats.
     pub(crate) fn take_place(&self) -> Option<Place> {
         self.state.lock().place.take()

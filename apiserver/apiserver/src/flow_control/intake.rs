@@ -38,6 +38,8 @@ const IDLE_DELAY: Duration = Duration::from_millis(3);
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time for which the nodes' queue holds back a TLS handshake, which may be anybody's.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(250);
+/// The cost of one chunk of watch events.
+const EVENTS_COST: usize = 4;
 
 /// Where a request belongs in the intake.
 #[derive(Clone, Debug)]
@@ -47,6 +49,16 @@ pub(crate) struct Origin {
     pub(crate) is_reserved: bool,
     /// A hash that identifies its [flow](super::lane).
     pub(crate) flow: u64,
+}
+
+impl Origin {
+    /// Returns the error for a request that is excess.
+    pub(crate) fn refusal(&self) -> ApiError {
+        too_many_requests(format_args!(
+            "this master is overloaded by the requests of {}; send fewer, or see `xebec status`",
+            self.tenant
+        ))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -92,17 +104,17 @@ impl Intake {
         Intake { window, state: Mutex::default(), queued: Notify::new(), cpu, metrics }
     }
 
-    /// Fails with 429 if a new request from `origin` is excess.
-    pub(crate) fn check(&self, origin: &Origin) -> Result<(), ApiError> {
+    /// Returns whether a new request from `origin` is excess, and if so counts it as refused.
+    pub(crate) fn refuses(&self, origin: &Origin) -> bool {
         let mut state = self.state.lock();
-        let Some(tenant) = state.tenants.get_mut(&origin.tenant) else { return Ok(()) };
+        let Some(tenant) = state.tenants.get_mut(&origin.tenant) else { return false };
         let lane = tenant.lane(origin.is_reserved);
         if !lane.refuses(origin.flow) {
-            return Ok(());
+            return false;
         }
         lane.trend.count_refused(Instant::now());
-        drop(state);
-        Err(self.refusal(origin))
+        self.metrics.shed.inc();
+        true
     }
 
     /// Counts a request that another limit has refused. A full queue hides the growth that shows excess.
@@ -143,6 +155,16 @@ impl Intake {
         let _ = tokio::time::timeout(HANDSHAKE_WAIT_MAX, self.start(&origin, 1)).await;
     }
 
+    /// See [`Account::pace_events`](super::Account::pace_events). A tenant's watches have a window apart from its requests.
+    /// Each turn is a flow of its own in the reserve, so it is never refused.
+    pub(super) async fn pace_events(self: &Arc<Self>, tenant: &str) {
+        let tenant = format!("the watches of {tenant}").into();
+        let flow = self.state.lock().last_id;
+        let _place = self.start(&Origin { tenant, is_reserved: true, flow }, EVENTS_COST).await;
+        // The place is held for one round of the runtime's queue, which limits the chunks in each round.
+        tokio::task::yield_now().await;
+    }
+
     /// See [`Account::queue_for`](super::Account::queue_for).
     pub(super) async fn queue_for<T>(
         self: &Arc<Self>,
@@ -177,10 +199,7 @@ impl Intake {
 
     fn refusal(&self, origin: &Origin) -> ApiError {
         self.metrics.shed.inc();
-        too_many_requests(format_args!(
-            "this master is overloaded by the requests of {}; send fewer, or see `xebec status`",
-            origin.tenant
-        ))
+        origin.refusal()
     }
 
     /// Returns the window of one lane of the tenant `name`. Its reserved requests take their room from its ordinary

@@ -39,6 +39,8 @@ const EAGER_BOOKMARK_INTERVAL: Duration = Duration::from_millis(100);
 /// must exceed the time that it takes to flush all busy watches once, or it never joins any events.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(30);
 const FLUSH_BURST: u32 = 20;
+/// The number of events that a watch adds to a chunk before it waits for its turn.
+const UNPACED_EVENTS: usize = 3;
 /// Maximum `timeoutSeconds` (one year). Larger values could overflow the timer.
 const SECONDS_MAX: u64 = 365 * 24 * 3600;
 
@@ -79,8 +81,8 @@ pub(crate) async fn watch(resource: &ResourceRequest<'_>) -> HandlerResult {
     let media_type = encoder.stream_media_type();
     let metrics = Arc::clone(&server.metrics);
     let account = Arc::clone(&resource.call.account);
-    let lines = encode_events(source, account, encoder, metrics).take_until(ended);
-    let mut response = Response::new(Body::from_stream(batch(lines)));
+    let lines = encode_events(source, Arc::clone(&account), encoder, metrics).take_until(ended);
+    let mut response = Response::new(Body::from_stream(batch(lines, account)));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
@@ -170,12 +172,17 @@ struct Chunk {
 
 impl Chunk {
     /// Appends the lines that are ready, up to about [`CHUNK_BYTES`].
-    fn fill(&mut self, lines: &mut (impl Stream<Item = Chunk> + Unpin)) {
+    async fn fill(&mut self, lines: &mut (impl Stream<Item = Chunk> + Unpin), account: &Account) {
+        let mut added = 0;
         while self.bytes.len() < CHUNK_BYTES
             && let Some(Some(line)) = lines.next().now_or_never()
         {
             self.bytes.extend_from_slice(&line.bytes);
             self.memory.merge(line.memory);
+            added += 1;
+            if added == UNPACED_EVENTS {
+                Box::pin(account.pace_events()).await;
+            }
         }
     }
 }
@@ -231,21 +238,25 @@ fn encode_events(
 ///
 /// Each chunk costs a system call and a wakeup of the client, which is far more than an event does. So a busy watch
 /// sends partial chunks only every [`FLUSH_INTERVAL`], while a quiet one sends each event at once.
-fn batch(lines: impl Stream<Item = Chunk>) -> impl Stream<Item = Result<Bytes, Infallible>> {
+fn batch(
+    lines: impl Stream<Item = Chunk>,
+    account: Arc<Account>,
+) -> impl Stream<Item = Result<Bytes, Infallible>> {
     // `refilled` is the time at which the watch's token bucket is full again.
-    stream::unfold((Box::pin(lines.fuse()), Instant::now()), |(mut lines, mut refilled)| async move {
+    let state = (Box::pin(lines.fuse()), Instant::now(), account);
+    stream::unfold(state, |(mut lines, mut refilled, account)| async move {
         let mut chunk = lines.next().await?;
-        chunk.fill(&mut lines);
+        chunk.fill(&mut lines, &account).await;
         if chunk.bytes.len() < CHUNK_BYTES {
             let now = Instant::now();
             refilled = refilled.max(now) + FLUSH_INTERVAL;
             let delay = (refilled - now).saturating_sub(FLUSH_BURST * FLUSH_INTERVAL);
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
-                chunk.fill(&mut lines);
+                chunk.fill(&mut lines, &account).await;
             }
         }
-        Some((Ok(Bytes::from_owner(chunk)), (lines, refilled)))
+        Some((Ok(Bytes::from_owner(chunk)), (lines, refilled, account)))
     })
 }
 

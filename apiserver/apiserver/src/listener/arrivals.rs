@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::future::BoxFuture;
-use tokio::sync::Mutex;
+use tokio::sync::Notify;
 
-/// The requests that may have been read but not looked at, for each thread.
-const UNSEEN_PER_THREAD: usize = 128;
+/// The requests that may have been read but not looked at, for each thread. It is many times the intake's window.
+/// Otherwise an ordinary flood would wait in the sockets, where nothing can refuse it.
+const UNSEEN_PER_THREAD: usize = 1024;
 /// A connection counts as flooded if this many requests were read from it at once.
 const FLOODED_BATCH: usize = 8;
 
@@ -20,8 +21,8 @@ const FLOODED_BATCH: usize = 8;
 pub(super) struct Arrivals {
     unseen: AtomicUsize,
     unseen_max: usize,
-    /// Makes the flooded connections wait in order.
-    turn: Mutex<()>,
+    /// Notified when half of the maximum is left.
+    drained: Notify,
 }
 
 /// One connection's part of the [`Arrivals`].
@@ -38,7 +39,7 @@ pub(super) struct Unseen(Arc<Arrivals>);
 impl Arrivals {
     pub(super) fn new(threads: usize) -> Arc<Arrivals> {
         let unseen_max = threads * UNSEEN_PER_THREAD;
-        Arc::new(Arrivals { unseen: AtomicUsize::new(0), unseen_max, turn: Mutex::new(()) })
+        Arc::new(Arrivals { unseen: AtomicUsize::new(0), unseen_max, drained: Notify::new() })
     }
 
     pub(super) fn reader(self: &Arc<Self>) -> Arc<Reader> {
@@ -46,10 +47,12 @@ impl Arrivals {
     }
 
     async fn room(&self) {
-        let _turn = self.turn.lock().await;
-        // The unseen requests are ready to run, so this does not spin.
-        while self.unseen.load(Ordering::Relaxed) > self.unseen_max {
-            tokio::task::yield_now().await;
+        loop {
+            let drained = self.drained.notified();
+            if self.unseen.load(Ordering::Relaxed) <= self.unseen_max {
+                return;
+            }
+            drained.await;
         }
     }
 }
@@ -76,6 +79,8 @@ impl Reader {
 
 impl Drop for Unseen {
     fn drop(&mut self) {
-        self.0.unseen.fetch_sub(1, Ordering::Relaxed);
+        if self.0.unseen.fetch_sub(1, Ordering::Relaxed) == self.0.unseen_max / 2 {
+            self.0.drained.notify_waiters();
+        }
     }
 }
