@@ -18,6 +18,8 @@ use crate::volumes::nfs::Export;
 
 /// Upstream's plugin for `local` volumes.
 pub(crate) const LOCAL_PLUGIN: &str = "kubernetes.io/local-volume";
+/// Upstream's plugin for `hostPath` volumes.
+pub(crate) const HOST_PATH_PLUGIN: &str = "kubernetes.io/host-path";
 /// PV annotation: a group that the containers of its pods join.
 const GROUP: &str = "pv.beta.kubernetes.io/gid";
 
@@ -40,12 +42,17 @@ impl Backing {
     /// Returns the name of upstream's volume plugin.
     pub(crate) fn plugin(&self) -> String {
         match self {
-            Backing::HostPath(..) => "kubernetes.io/host-path".to_owned(),
+            Backing::HostPath(..) => HOST_PATH_PLUGIN.to_owned(),
             Backing::Local(_) | Backing::Device(_) => LOCAL_PLUGIN.to_owned(),
             Backing::Csi(source) => format!("kubernetes.io/csi:{}", source.driver()),
             Backing::Nfs(_) => "kubernetes.io/nfs".to_owned(),
         }
     }
+}
+
+/// Returns whether a PersistentVolume belongs to the default class, whose directories nodes create.
+pub(crate) fn is_provisioned(volume: &PersistentVolume) -> bool {
+    volume.annotations().get(PROVISIONED_BY).is_some_and(|provisioner| provisioner == LOCAL_PATH)
 }
 
 /// Returns the group that gives access to a PersistentVolume's files, if it names one.
@@ -113,10 +120,8 @@ pub(crate) fn backing(
         return Ok(Backing::Device(PathBuf::from(path)));
     }
     if let Some(source) = &spec.host_path {
-        let provisioner = volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY));
         // A provisioned directory is world-writable because the claim does not specify a user.
-        let is_provisioned = provisioner.is_some_and(|provisioner| provisioner == LOCAL_PATH);
-        Ok(Backing::HostPath(source.clone(), if is_provisioned { 0o777 } else { DIR_MODE }))
+        Ok(Backing::HostPath(source.clone(), if is_provisioned(volume) { 0o777 } else { DIR_MODE }))
     } else if let Some(source) = &spec.local {
         Ok(Backing::Local(Local {
             path: PathBuf::from(&source.path),

@@ -87,6 +87,12 @@ pub(crate) enum SetUpError {
     HostPath { path: String, source: io::Error },
     #[error("path {0:?} does not exist")]
     MissingPath(PathBuf),
+    #[error(
+        "the volume's data is missing from {0}; put it back or link to it, or create that directory to start empty"
+    )]
+    MissingData(String),
+    #[error("failed to record in the claim that its directory exists: {0}")]
+    RecordDirectory(Box<client::kube::Error>),
     #[error("applyFSGroup failed for vol {volume}: {source}")]
     FsGroup { volume: String, source: io::Error },
     #[error("runtime reported no chain ID for image {0}")]

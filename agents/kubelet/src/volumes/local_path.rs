@@ -1,25 +1,62 @@
-//! Deletes the directories of released local-path volumes, a job that Rancher's local-path-provisioner gives
-//! to helper pods.
+//! Creates the directories of local-path volumes and deletes those of released ones, jobs that Rancher's
+//! local-path-provisioner gives to helper pods.
 //!
-//! The volume controller lists the directories in a Node annotation; the kubelet removes each entry once
-//! done.
+//! The volume controller lists the directories to delete in a Node annotation; the kubelet removes each entry
+//! once done.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::Informer;
-use client::k8s_openapi::api::core::v1::Node;
+use client::k8s_openapi::api::core::v1::{HostPathVolumeSource, Node, PersistentVolumeClaim};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Api, Patch, PatchParams};
+use client::kube::{Client, ResourceExt};
 use client::volume_claims::{REMOVE_DIRS, dirs_to_remove};
+use component_base::env;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 use crate::context::NodeContext;
+use crate::host::PodHost;
 use crate::tree::remove_tree;
+use crate::volumes::error::SetUpError;
+use crate::volumes::host_path::host_path;
 
 /// Delay before retrying a failed removal or annotation update.
 const RETRY: Duration = Duration::from_secs(10);
+/// The condition of a claim whose directory has existed. A record on the node would be lost together with the data.
+const CREATED: &str = "xebec.io/DirectoryCreated";
+
+/// Returns the directory of a claim's volume. Only the claim's first pod creates it, so that no later one can mistake
+/// an empty directory for its data.
+pub(super) async fn set_up(
+    host: &dyn PodHost,
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+    source: &HostPathVolumeSource,
+    dir_mode: u32,
+) -> Result<PathBuf, SetUpError> {
+    let mut conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    if conditions.any(|condition| condition.type_ == CREATED) {
+        let path = host.locate(source.path.as_ref());
+        return if path.is_dir() { Ok(path) } else { Err(SetUpError::MissingData(source.path.clone())) };
+    }
+    let path = host_path(host, source, dir_mode)?;
+    // After a power cut, the claim must not name a directory that never reached the disk.
+    let created = path.clone();
+    let synced = tokio::task::spawn_blocking(move || std::fs::File::open(created)?.sync_all()).await;
+    synced.map_err(std::io::Error::from)??;
+    let condition = json!({"type": CREATED, "status": "True", "lastTransitionTime": Time(env::now())});
+    let patch =
+        Patch::Strategic(json!({"metadata": {"uid": claim.uid()}, "status": {"conditions": [condition]}}));
+    let claims =
+        Api::<PersistentVolumeClaim>::namespaced(client.clone(), &claim.namespace().unwrap_or_default());
+    let recorded = claims.patch_status(&claim.name_any(), &PatchParams::default(), &patch).await;
+    recorded.map_err(|error| SetUpError::RecordDirectory(Box::new(error)))?;
+    Ok(path)
+}
 
 /// Watches the Node annotation and removes the directories it lists.
 pub(crate) async fn run(node: Arc<NodeContext>, nodes: Informer<Node>) {
@@ -80,6 +117,34 @@ fn volume_path(root: &Path, dir: &str) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_the_first_pod_of_a_claim_creates_its_directory() -> Result<(), transport::BoxError> {
+        let claim: PersistentVolumeClaim = serde_json::from_value(json!({"metadata": {"name": "data"}}))?;
+        let (patches, patched) = tokio::sync::watch::channel(claim.clone());
+        let service = tower::service_fn(move |request: http::Request<client::kube::client::Body>| {
+            let patches = patches.clone();
+            async move {
+                let body = request.into_body().collect_bytes().await?;
+                patches.send(serde_json::from_slice(&body)?)?;
+                Ok::<_, transport::BoxError>(http::Response::new(http_body_util::Full::new(body)))
+            }
+        });
+        let (client, root) = (Client::new(service, "default"), tempfile::tempdir()?);
+        let (dir, moved) = (root.path().join("pvc-1"), root.path().join("moved"));
+        let source = HostPathVolumeSource {
+            path: dir.display().to_string(),
+            type_: Some("DirectoryOrCreate".to_owned()),
+        };
+        let mount = async |claim| set_up(&crate::linux::Linux, &client, claim, &source, 0o777).await;
+        assert_eq!(mount(&claim).await?, dir);
+        let used = patched.borrow().clone();
+        std::fs::rename(&dir, &moved)?;
+        assert!(matches!(mount(&used).await, Err(SetUpError::MissingData(_))));
+        std::os::unix::fs::symlink(&moved, &dir)?;
+        assert_eq!(mount(&used).await?, dir);
+        Ok(())
+    }
 
     #[test]
     fn only_volume_directory_names_are_accepted() {

@@ -43,7 +43,7 @@ use crate::volumes::metrics::{self, timed};
 use crate::volumes::nfs::{self, Export};
 use crate::volumes::pod_certificate::PodCertificates;
 use crate::volumes::token::TokenManager;
-use crate::volumes::{empty_dir, expand, fs_group, sub_path, trust_bundle};
+use crate::volumes::{empty_dir, expand, fs_group, local_path, sub_path, trust_bundle};
 
 /// The location of a volume on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +75,14 @@ struct Bound {
 struct Mounted {
     location: VolumeLocation,
     plugin: String,
+}
+
+impl Mounted {
+    /// Returns whether the volume is a path of the host that no longer exists.
+    fn has_vanished(&self) -> bool {
+        [claim::HOST_PATH_PLUGIN, claim::LOCAL_PLUGIN].contains(&self.plugin.as_str())
+            && !self.location.path.exists()
+    }
 }
 
 /// What knows how full a volume is.
@@ -285,6 +293,8 @@ impl VolumeManager {
         for volume in volumes(pod).filter(|volume| !is_external(volume)).chain(used_external(pod)) {
             let known = self.resolved.lock().get(&key(pod, volume)).cloned();
             let location = match (known, &volume.host_path) {
+                // The runtime would replace a missing directory by an empty one.
+                (Some(mounted), _) if mounted.has_vanished() => self.mount(pod, volume, node).await?,
                 (Some(mounted), _) => mounted.location,
                 // A previous kubelet set up this volume, or an ephemeral container is the first to use it.
                 (None, _) if is_external(volume) => self.mount(pod, volume, node).await?,
@@ -333,7 +343,13 @@ impl VolumeManager {
             }
             // As upstream, fsGroup is not applied to a hostPath, which pods with different groups may share.
             Backing::HostPath(source, dir_mode) => {
-                (host_path(&*self.host, &source, dir_mode).map_err(failed)?, false)
+                let path = match bound.as_deref() {
+                    Some(Bound { claim, volume }) if claim::is_provisioned(volume) => {
+                        local_path::set_up(&*self.host, &self.client, claim, &source, dir_mode).await
+                    }
+                    _ => host_path(&*self.host, &source, dir_mode),
+                };
+                (path.map_err(failed)?, false)
             }
             Backing::Local(local) => {
                 let mut path = local.path.clone();
