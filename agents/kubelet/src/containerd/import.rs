@@ -23,15 +23,15 @@ use crate::remote_runtime::{NAMESPACE, RemoteRuntime};
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEASE: &str = "xebec-pause-import";
 
-/// Imports the pause image unless it is already present.
+/// Imports the pause image unless this release's version is already present.
 pub(crate) async fn pause_image(cri: &RemoteRuntime) -> Result<(), CriError> {
-    if cri.image(PAUSE_IMAGE).await?.is_some() {
-        return Ok(());
-    }
     let image = pause::image().ok_or_else(|| CriError {
         code: Code::Unimplemented,
         message: format!("no pause binary for architecture {}", std::env::consts::ARCH),
     })?;
+    if cri.image(PAUSE_IMAGE).await?.is_some_and(|present| present.id == image.config.digest) {
+        return Ok(());
+    }
     import(cri, PAUSE_IMAGE, &image).await
 }
 

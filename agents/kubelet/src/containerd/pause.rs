@@ -2,8 +2,8 @@
 //! replaces upstream's `registry.k8s.io/pause`.
 //!
 //! The image is generated in memory, so a node needs neither a registry nor a host file for it. The binary
-//! ignores SIGCHLD, which makes the kernel reap orphans in a shared PID namespace, and then sleeps until the
-//! runtime sends SIGKILL.
+//! ignores SIGCHLD, which makes the kernel reap orphans in a shared PID namespace, and then sleeps until SIGTERM or
+//! SIGINT arrives. It has to block them and wait for them, because the kernel discards signals that process 1 does not expect.
 
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -15,6 +15,8 @@ pub(crate) const PAUSE_IMAGE: &str = "xebec.invalid/pause:1";
 const BASE: u64 = 0x40_0000;
 /// Size of the ELF header plus one program header, in bytes.
 const HEADERS: u64 = 64 + 56;
+/// Size of the sigaction struct, which the set of the signals that end the process follows.
+const ACTION_BYTES: u64 = 32;
 
 /// A content-addressed OCI blob.
 pub(crate) struct Blob {
@@ -71,9 +73,10 @@ fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
-/// Returns machine code that calls `rt_sigaction(SIGCHLD, {SIG_IGN}, NULL, 8)` and then loops on `pause()`.
+/// Returns machine code that calls `rt_sigaction(SIGCHLD, {SIG_IGN}, NULL, 8)` and `rt_sigprocmask(SIG_BLOCK, set, NULL, 8)`,
+/// repeats `rt_sigtimedwait(set, NULL, NULL, 8)` until it succeeds, and calls `exit(0)`.
 fn code_x86_64() -> Vec<u8> {
-    const LEN: u64 = 34;
+    const LEN: u64 = 61;
     let mut code = vec![0xbf, 17, 0, 0, 0]; // mov edi, SIGCHLD
     code.push(0xbe); // mov esi, address of the sigaction struct
     code.extend(u32_of(action_at(LEN)).to_le_bytes());
@@ -81,19 +84,29 @@ fn code_x86_64() -> Vec<u8> {
     code.extend([0x41, 0xba, 8, 0, 0, 0]); // mov r10d, 8
     code.extend([0xb8, 13, 0, 0, 0]); // mov eax, rt_sigaction
     code.extend([0x0f, 0x05]); // syscall
-    code.extend([0xb8, 34, 0, 0, 0]); // mov eax, pause
+    code.extend([0x31, 0xff]); // xor edi, edi
+    code.extend([0x83, 0xc6, ACTION_BYTES as u8]); // add esi, to the signal set
+    code.extend([0xb8, 14, 0, 0, 0]); // mov eax, rt_sigprocmask
     code.extend([0x0f, 0x05]); // syscall
-    code.extend([0xeb, 0xf7]); // jmp to "mov eax, pause"
+    code.extend([0x89, 0xf7]); // mov edi, esi
+    code.extend([0x31, 0xf6]); // xor esi, esi
+    code.extend([0xb8, 128, 0, 0, 0]); // mov eax, rt_sigtimedwait
+    code.extend([0x0f, 0x05]); // syscall
+    code.extend([0x85, 0xc0]); // test eax, eax
+    code.extend([0x78, 0xf5]); // js to "mov eax, rt_sigtimedwait"
+    code.extend([0x31, 0xff]); // xor edi, edi
+    code.extend([0xb8, 60, 0, 0, 0]); // mov eax, exit
+    code.extend([0x0f, 0x05]); // syscall
     assert_eq!(code.len() as u64, LEN);
     code
 }
 
-/// Returns the aarch64 equivalent, which sleeps in `ppoll(NULL, 0, NULL, NULL, 0)` for lack of `pause`.
+/// Returns the aarch64 equivalent.
 fn code_aarch64() -> Vec<u8> {
-    const LEN: u64 = 16 * 4;
+    const LEN: u64 = 20 * 4;
     let action = u32_of(action_at(LEN));
     let mov = |register: u32, value: u32| 0xd280_0000 | (value << 5) | register;
-    let instructions: [u32; 16] = [
+    let instructions: [u32; 20] = [
         mov(0, 17),
         mov(1, action & 0xffff),
         0xf2a0_0000 | ((action >> 16) << 5) | 1, // movk x1, high half
@@ -102,14 +115,18 @@ fn code_aarch64() -> Vec<u8> {
         mov(8, 134), // rt_sigaction
         0xd400_0001, // svc #0
         mov(0, 0),
-        mov(1, 0),
-        mov(2, 0),
-        mov(3, 0),
-        mov(4, 0),
-        mov(8, 73),  // ppoll
+        0x9100_8021, // add x1, x1, #32, to the signal set
+        mov(8, 135), // rt_sigprocmask
         0xd400_0001, // svc #0
-        0x17ff_fff9, // b seven instructions back, to "mov x0, 0"
-        0xd503_201f, // nop
+        0xaa01_03e4, // mov x4, x1
+        mov(1, 0),
+        mov(8, 137), // rt_sigtimedwait
+        0xaa04_03e0, // mov x0, x4
+        0xd400_0001, // svc #0
+        0xb7ff_ffc0, // tbnz x0, #63, to "mov x0, x4"
+        mov(0, 0),
+        mov(8, 93),  // exit
+        0xd400_0001, // svc #0
     ];
     instructions.iter().flat_map(|instruction| instruction.to_le_bytes()).collect()
 }
@@ -123,10 +140,10 @@ fn u32_of(address: u64) -> u32 {
     u32::try_from(address).expect("load address is below 4 GiB")
 }
 
-/// Builds a static single-segment executable: headers, code and a sigaction struct with handler SIG_IGN.
+/// Builds a static single-segment executable: headers, code, a sigaction struct with handler SIG_IGN and a signal set.
 fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
     let action = action_at(code.len() as u64) - BASE;
-    let size = action + 32;
+    let size = action + ACTION_BYTES + 8;
     let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     file.extend(2u16.to_le_bytes()); // ET_EXEC
     file.extend(machine.to_le_bytes());
@@ -146,7 +163,8 @@ fn elf(machine: u16, code: &[u8]) -> Vec<u8> {
     file.extend(code);
     file.resize(action as usize, 0);
     file.push(1); // SIG_IGN; flags, restorer and mask are zero
-    file.resize(size as usize, 0);
+    file.resize((action + ACTION_BYTES) as usize, 0);
+    file.extend(0x4002u64.to_le_bytes()); // SIGTERM and SIGINT
     file
 }
 
@@ -178,8 +196,11 @@ mod tests {
     use std::process::{Command, Stdio};
     use std::time::Duration;
 
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+
     #[test]
-    fn pause_binary_starts_and_keeps_running() -> Result<(), Box<dyn std::error::Error>> {
+    fn pause_binary_runs_until_sigterm() -> Result<(), Box<dyn std::error::Error>> {
         let image = image().expect("host architecture is supported");
         let layer = &image.layer.bytes;
         let size = usize::from_str_radix(std::str::from_utf8(&layer[124..135])?, 8)?;
@@ -197,10 +218,14 @@ mod tests {
             }
         };
         std::thread::sleep(Duration::from_millis(50));
-        let ended = child.try_wait()?;
-        child.kill()?;
-        child.wait()?;
-        assert_eq!(ended, None, "pause exited unexpectedly");
+        let stat = format!("/proc/{}/stat", child.id());
+        while !std::fs::read_to_string(&stat)?.contains("(pause) S") {
+            assert_eq!(child.try_wait()?, None, "pause exited unexpectedly");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        kill(Pid::from_raw(child.id().try_into()?), Signal::SIGTERM)?;
+        // A process that the signal's default action ends has no exit code, and would survive as process 1.
+        assert_eq!(child.wait()?.code(), Some(0));
         Ok(())
     }
 }
