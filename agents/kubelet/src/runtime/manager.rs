@@ -416,6 +416,8 @@ impl RuntimeManager {
         let spec = find_container(pod, &container.name);
         let spec = spec.as_deref();
         let object_ref = container_ref(pod, &container.name);
+        let PodIdentity { namespace, name, .. } = PodIdentity::of(pod);
+        tracing::info!(namespace, pod = name, container = container.name, reason = why, "killing container");
         self.node.events.normal(object_ref.clone(), "Killing", why.to_owned());
         let started = Instant::now();
         let hook = spec.and_then(|spec| Some((spec, spec.lifecycle.as_ref()?.pre_stop.as_ref()?)));
