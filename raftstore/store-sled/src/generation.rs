@@ -29,6 +29,8 @@ const WARM_BLOCKS: usize = 256;
 const LARGE_BLOCK_BYTES: usize = 32 << 10;
 /// Size of the large blocks that are read or written before the database is closed even while it is in use.
 const LARGE_BYTES_MAX: usize = 12 << 20;
+/// Number of garbage collections after which sled has freed what was retired before them.
+const EPOCHS_UNTIL_FREED: usize = 4;
 /// Maximum wait for the file lock of a database that was just closed.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 
@@ -221,7 +223,13 @@ fn is_locked(error: &io::Error) -> bool {
 /// Runs a sled operation. Panics and sled's own errors are reported as corruption, and I/O errors as I/O
 /// errors.
 pub(crate) fn catch_panic<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, HistoryError> {
-    match catch_unwind(AssertUnwindSafe(work)) {
+    let outcome = catch_unwind(AssertUnwindSafe(work));
+    // sled frees a page only after its thread has retired dozens more and the epoch has advanced twice. Each thread of the
+    // blocking pool would keep that many pages, however large they are.
+    for _ in 0..EPOCHS_UNTIL_FREED {
+        sled::pin().flush();
+    }
+    match outcome {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(sled::Error::Io(error))) => Err(io_error(error)),
         Ok(Err(error)) => Err(HistoryError::Damaged(format!("sled: {error}"))),
