@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use auth::ClientCertificate;
 use futures::future::BoxFuture;
-use http::{Request, Version};
+use http::{Request, StatusCode, Version};
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 use rustls::ServerConfig;
@@ -47,8 +47,9 @@ const HEADERS_TIMEOUT: Duration = Duration::from_secs(120);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The body that a client may send on one HTTP/2 stream before its request reads it. The window of the connection
-/// is the sum of these, so that requests that wait in a queue cannot stall the others.
-const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
+/// is the sum of these, so that requests that wait in a queue cannot stall the others. A larger window speeds up
+/// uploads from afar, but this much of every refused write must be received and decrypted.
+const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 /// The largest window that HTTP/2 allows (RFC 9113, section 6.9.1).
 const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// The data of one HTTP/2 stream that is buffered for a client that does not read.
@@ -221,11 +222,13 @@ impl Acceptor {
                 *verified = (generation, Arc::new(Peer::tls(address, certificate)));
             }
             let (acceptor, peer) = (Arc::clone(&acceptor), Arc::clone(&verified.1));
+            let counter = Arc::clone(&counter);
             Box::pin(async move {
                 drop(unseen);
                 let response =
                     unread_body::discarding(request, |request| acceptor.chain.serve(&peer, request)).await;
                 acceptor.progress.count_response();
+                counter.count_response(response.status() == StatusCode::TOO_MANY_REQUESTS);
                 response.map(transport::Body::new)
             })
         });

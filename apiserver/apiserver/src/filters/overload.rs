@@ -27,9 +27,11 @@ const IMPERSONATE_USER: &str = "impersonate-user";
 const LOOPBACK_USER: &str = "system:apiserver";
 /// The bytes of a write that cost as much as a small request.
 const BYTES_PER_COST: usize = 4096;
-/// The cost of a list or a watch, whose size is unknown before it starts, without and with a selector.
+/// The cost of a list, whose size is unknown before it starts, without and with a selector.
 const COLLECTION_COST: usize = 16;
 const SELECTION_COST: usize = 4;
+/// A watch costs less than a list, because its events take turns of their own.
+const WATCH_COST: usize = 4;
 
 /// Returns where a request belongs, or `None` if it never waits. That holds for the master's own components, which limit
 /// their own concurrency, and for probes, which cost no more than a refusal.
@@ -129,7 +131,8 @@ pub(super) fn length(body: &Body) -> usize {
 fn cost(server: &ServerState, call: &ApiCall, body_bytes: usize) -> usize {
     let info = &call.info;
     match info.verb.as_str() {
-        "list" | "watch" | "deletecollection" if info.name.is_empty() => {
+        "watch" if info.name.is_empty() => WATCH_COST,
+        "list" | "deletecollection" if info.name.is_empty() => {
             let has = |name| call.query.get(name).is_some_and(|selector| !selector.is_empty());
             if has("labelSelector") || has("fieldSelector") { SELECTION_COST } else { COLLECTION_COST }
         }

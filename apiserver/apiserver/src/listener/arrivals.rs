@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::future::BoxFuture;
 use tokio::sync::Notify;
 
-/// The requests that may have been read but not looked at, for each thread. It is many times the intake's window.
+/// The requests that may have been read but not looked at, for each thread. It is several times the intake's window.
 /// Otherwise an ordinary flood would wait in the sockets, where nothing can refuse it.
-const UNSEEN_PER_THREAD: usize = 1024;
+const UNSEEN_PER_THREAD: usize = 256;
 /// A connection counts as flooded if this many requests were read from it at once.
 const FLOODED_BATCH: usize = 8;
+/// A connection counts as a runaway while its refused requests outnumber its served ones by this many.
+const RUNAWAY_REFUSALS: usize = 64;
 
 /// The requests whose tasks have not run yet.
 #[derive(Debug)]
@@ -23,6 +25,9 @@ pub(super) struct Arrivals {
     unseen_max: usize,
     /// Notified when half of the maximum is left.
     drained: Notify,
+    /// Wakes the runaway that was paused last, when no request is left. If they all took turns, every request would be
+    /// stale by the time that it is read.
+    emptied: Notify,
 }
 
 /// One connection's part of the [`Arrivals`].
@@ -31,6 +36,8 @@ pub(super) struct Reader {
     arrivals: Arc<Arrivals>,
     /// The requests that the current poll of the connection has read.
     batch: AtomicUsize,
+    /// The recent refusals, less the requests that were served since.
+    refusals: AtomicUsize,
 }
 
 /// Counts a request as unseen until it is dropped.
@@ -39,16 +46,30 @@ pub(super) struct Unseen(Arc<Arrivals>);
 impl Arrivals {
     pub(super) fn new(threads: usize) -> Arc<Arrivals> {
         let unseen_max = threads * UNSEEN_PER_THREAD;
-        Arc::new(Arrivals { unseen: AtomicUsize::new(0), unseen_max, drained: Notify::new() })
+        Arc::new(Arrivals {
+            unseen: AtomicUsize::new(0),
+            unseen_max,
+            drained: Notify::new(),
+            emptied: Notify::new(),
+        })
     }
 
     pub(super) fn reader(self: &Arc<Self>) -> Arc<Reader> {
-        Arc::new(Reader { arrivals: Arc::clone(self), batch: AtomicUsize::new(0) })
+        Arc::new(Reader {
+            arrivals: Arc::clone(self),
+            batch: AtomicUsize::new(0),
+            refusals: AtomicUsize::new(0),
+        })
     }
 
-    async fn room(&self) {
+    fn count(self: &Arc<Self>) -> Unseen {
+        self.unseen.fetch_add(1, Ordering::Relaxed);
+        Unseen(Arc::clone(self))
+    }
+
+    async fn room(&self, is_runaway: bool) {
         loop {
-            let drained = self.drained.notified();
+            let drained = if is_runaway { self.emptied.notified() } else { self.drained.notified() };
             if self.unseen.load(Ordering::Relaxed) <= self.unseen_max {
                 return;
             }
@@ -61,17 +82,27 @@ impl Reader {
     /// Counts a request that gets a task of its own.
     pub(super) fn count(&self) -> Unseen {
         self.batch.fetch_add(1, Ordering::Relaxed);
-        self.arrivals.unseen.fetch_add(1, Ordering::Relaxed);
-        Unseen(Arc::clone(&self.arrivals))
+        self.arrivals.count()
+    }
+
+    /// Counts a response. Concurrent calls may lose a count, which does no harm.
+    pub(super) fn count_response(&self, is_refusal: bool) {
+        let before = self.refusals.load(Ordering::Relaxed);
+        let after = if is_refusal { before + 1 } else { before.saturating_sub(1) };
+        self.refusals.store(after.min(2 * RUNAWAY_REFUSALS), Ordering::Relaxed);
     }
 
     /// Runs `connection` to its end. While it is flooded, it continues only when there is room for further requests.
     pub(super) async fn pace(self: Arc<Self>, mut connection: BoxFuture<'static, ()>) {
+        // A resumed connection counts as a request until it has been read, so that it wakes the next even if it has none.
+        let mut resumed = None;
         while futures::poll!(&mut connection).is_pending() {
+            drop(resumed.take());
             // `connection` has registered this task's waker.
             futures::pending!();
             if self.batch.swap(0, Ordering::Relaxed) >= FLOODED_BATCH {
-                self.arrivals.room().await;
+                self.arrivals.room(self.refusals.load(Ordering::Relaxed) >= RUNAWAY_REFUSALS).await;
+                resumed = Some(self.arrivals.count());
             }
         }
     }
@@ -79,7 +110,10 @@ impl Reader {
 
 impl Drop for Unseen {
     fn drop(&mut self) {
-        if self.0.unseen.fetch_sub(1, Ordering::Relaxed) == self.0.unseen_max / 2 {
+        let left = self.0.unseen.fetch_sub(1, Ordering::Relaxed) - 1;
+        if left == 0 {
+            self.0.emptied.notify_last();
+        } else if left == self.0.unseen_max / 2 {
             self.0.drained.notify_waiters();
         }
     }
