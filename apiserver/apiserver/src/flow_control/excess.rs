@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_flood_is_in_excess_from_three_seconds_after_its_start_to_two_after_its_end() {
         let steps = steps_in_excess(|step, _| (if step < 100 { 100 } else { 5 }, 10));
-        assert_eq!(steps, Vec::from_iter(30..119));
+        assert_eq!(steps, Vec::from_iter(30..120));
     }
 
     #[test]
