@@ -82,7 +82,11 @@ impl Report {
     fn needs_more_time(&self) -> bool {
         let has_role = |role| self.members.iter().any(|member| member.role == role);
         let is_overloaded = self.pressures().iter().any(|(_, pressure)| pressure.overload.is_some());
-        has_role(SLOW) || (is_overloaded && (self.nodes.is_none() || has_role(UNREACHABLE)))
+        // Thousands of nodes take longer to list than the first round allows.
+        let lacks_only_nodes = self.nodes.is_none() && self.members.iter().all(|member| member.ready);
+        has_role(SLOW)
+            || lacks_only_nodes
+            || (is_overloaded && (self.nodes.is_none() || has_role(UNREACHABLE)))
     }
 }
 
