@@ -38,8 +38,7 @@ const TOKEN_WAIT_MAX: Duration = Duration::from_secs(20);
 const REFUSALS_MAX: usize = 1024;
 const REFUSAL_BYTES_MAX: usize = 2048;
 /// The paths of node heartbeats and of fencing. Holding these back could stop a healthy node's pods.
-const EXEMPT_PATHS: [&str; 2] =
-    ["/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases", "/xebec/v1/"];
+const EXEMPT_PATHS: [&str; 2] = ["/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases", "/xebec/"];
 
 static HELD_BACK: Metric<Counter, 0> = Metric::new(
     "xebec_client_retries_held_back",
