@@ -8,6 +8,7 @@
 //! - The work is done by the other crates in `cli/`. This one is compiled last and alone, so it must stay small.
 //! - The store is used only through the `store` crate.
 
+mod allocator;
 mod commands;
 mod flags;
 mod output;
@@ -22,11 +23,6 @@ use tracing_subscriber::EnvFilter;
 
 use crate::commands::{Cli, Command};
 
-// The store's maps and the watch buffers make many small allocations, and mimalloc returns freed pages to the
-// OS sooner than glibc does.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
     ctl::command_line::completion::answer(commands::command, commands::completion::values);
     let matches = match settings::parse(commands::command()) {
@@ -35,6 +31,7 @@ fn main() -> ExitCode {
     };
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Command::Master(master) = &mut cli.command {
+        allocator::return_memory_promptly();
         master.published_flags = settings::publishable(&commands::command(), &matches);
     }
     raise_open_file_limit();
