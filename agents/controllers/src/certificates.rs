@@ -18,14 +18,13 @@ use client::k8s_openapi::api::certificates::v1::{
 };
 use client::k8s_openapi::api::core::v1::Node;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::{Informer, Informers, ObjectKey};
+use client::{Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 pub use signers::CsrSubject;
 use signers::{NamesInUse, Signer};
 
@@ -53,54 +52,22 @@ pub trait CertificateSigner: Send + Sync {
     ) -> Result<String, SignerError>;
 }
 
-/// The CSR approver, signer and cleaner.
-pub struct CertificateController {
-    requests: Informer<CertificateSigningRequest>,
-    nodes: Informer<Node>,
+/// Creates a controller that signs with `signer`. `masters` returns the masters' current names and host
+/// names, which no node may use.
+pub fn controller(
+    informers: &Informers,
     signer: Arc<dyn CertificateSigner>,
-    masters: Box<dyn Fn() -> Vec<String> + Send + Sync>,
-}
-
-impl CertificateController {
-    /// Creates a controller that signs with `signer`. `masters` returns the masters' current names and host
-    /// names, which no node may use.
-    pub fn new(
-        informers: &Informers,
-        signer: Arc<dyn CertificateSigner>,
-        masters: impl Fn() -> Vec<String> + Send + Sync + 'static,
-    ) -> CertificateController {
-        CertificateController {
-            requests: informers.of(),
-            nodes: informers.of(),
-            signer,
-            masters: Box::new(masters),
-        }
-    }
-}
-
-impl Controller for CertificateController {
-    fn name(&self) -> &'static str {
-        "certificate-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.requests), CacheRef::new(&self.nodes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.requests, queue);
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.requests)
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        let Some(request) = self.requests.get(key) else { return Plan::default() };
-        let has_node = |name: &str| self.nodes.get(&ObjectKey::new("", name)).is_some();
-        let in_use = NamesInUse { masters: &(self.masters)(), has_node: &has_node };
-        plan(&request, self.signer.as_ref(), &in_use, now)
-    }
+    masters: impl Fn() -> Vec<String> + Send + Sync + 'static,
+) -> Runnable {
+    let mut builder = Builder::new("certificate-controller", informers);
+    let requests = builder.primary::<CertificateSigningRequest>();
+    let nodes = builder.cache::<Node>();
+    builder.plan_with(move |key, now| {
+        let Some(request) = requests.get(key) else { return Plan::default() };
+        let has_node = |name: &str| nodes.get(&ObjectKey::new("", name)).is_some();
+        let in_use = NamesInUse { masters: &masters(), has_node: &has_node };
+        plan(&request, signer.as_ref(), &in_use, now)
+    })
 }
 
 fn condition<'a>(

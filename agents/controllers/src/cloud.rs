@@ -12,16 +12,14 @@ use std::sync::Arc;
 
 use client::Informers;
 
-use crate::Controller;
 use provider::Provider;
 
+use crate::framework::controller::Runnable;
+
 /// Creates the controllers for a provider. Without one, they only hand back the Services that one has managed.
-pub fn controllers(informers: &Informers, provider: Option<Arc<dyn Provider>>) -> Vec<Arc<dyn Controller>> {
+pub fn controllers(informers: &Informers, provider: Option<Arc<dyn Provider>>) -> Vec<Runnable> {
     let balancers = provider.as_ref().and_then(|provider| provider.load_balancers());
-    let mut all: Vec<Arc<dyn Controller>> =
-        vec![Arc::new(service::ServiceController::new(informers, balancers))];
-    if let Some(provider) = provider {
-        all.push(Arc::new(node::NodeController::new(informers, provider)));
-    }
+    let mut all = vec![service::controller(informers, balancers)];
+    all.extend(provider.map(|provider| node::controller(informers, provider)));
     all
 }

@@ -6,59 +6,34 @@ use std::sync::Arc;
 use client::k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use client::kube::core::Selector;
 use client::{Informer, Informers, ObjectKey};
-use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::framework::controller_ref::matches;
-use crate::framework::expectations::CacheRef;
 
-/// The ClusterRole aggregation controller.
-pub struct ClusterRoleAggregationController {
-    roles: Informer<ClusterRole>,
-}
-
-impl ClusterRoleAggregationController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> ClusterRoleAggregationController {
-        ClusterRoleAggregationController { roles: informers.of() }
-    }
+/// Creates the ClusterRole aggregation controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder =
+        Builder::new("clusterrole-aggregation-controller", informers).queue_name("ClusterRoleAggregator");
+    let roles = builder.cache::<ClusterRole>();
+    builder.start_with(&roles, aggregating);
+    let cached_roles = roles.clone();
+    // Any role may match a selector before or after the change.
+    builder.on_change(&roles, move |_, queue| {
+        aggregating(&cached_roles).into_iter().for_each(|key| queue.add(key))
+    });
+    builder.plan_with(move |key, _| {
+        let Some(role) = roles.get(key) else { return Plan::default() };
+        plan(&role, &roles.list()).into_iter().collect::<Vec<_>>().into()
+    })
 }
 
 fn aggregating(roles: &Informer<ClusterRole>) -> Vec<ObjectKey> {
     let roles = roles.list();
     let chosen = roles.iter().filter(|role| role.aggregation_rule.is_some());
     chosen.map(|role| ObjectKey::of(role.as_ref())).collect()
-}
-
-impl Controller for ClusterRoleAggregationController {
-    fn name(&self) -> &'static str {
-        "clusterrole-aggregation-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "ClusterRoleAggregator"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.roles)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let (queue, roles) = (queue.clone(), self.roles.clone());
-        // Any role may match a selector before or after the change.
-        self.roles.on_change(move |_| aggregating(&roles).into_iter().for_each(|key| queue.add(key)));
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        aggregating(&self.roles)
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let Some(role) = self.roles.get(key) else { return Plan::default() };
-        plan(&role, &self.roles.list()).into_iter().collect::<Vec<_>>().into()
-    }
 }
 
 /// Returns a patch that sets the deduplicated rules of the selected roles, or `None` if they are up to date.

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::Informers;
 use client::k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use client::k8s_openapi::api::core::v1::ObjectReference;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -19,10 +18,11 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::action::{Action, ActionError, ActionResult, Target};
+use crate::framework::builder::Builder;
 use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
-use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, Workloads};
 use crate::job::outcome::{finished_condition, is_finished};
 
 /// The Job annotation that records the scheduled time.
@@ -34,9 +34,6 @@ const MISSED_MAX: i64 = 100;
 
 /// The CronJob reconciler.
 pub struct CronJobs;
-
-/// The CronJob controller.
-pub type CronJobController = WorkloadController<CronJobs>;
 
 impl Workload<Job> for CronJob {
     fn may_adopt(&self, _: &Job) -> bool {
@@ -51,7 +48,7 @@ impl Reconciler for CronJobs {
     const NAME: &'static str = "cronjob-controller";
     const READS_NAMESPACE: bool = true;
 
-    fn new(_: &Informers) -> CronJobs {
+    fn new(_: &mut Builder<'_>, _: &Workloads<CronJob, Job>) -> CronJobs {
         CronJobs
     }
 
@@ -64,7 +61,7 @@ impl Reconciler for CronJobs {
         cron_job: &CronJob,
         _: &mut Option<()>,
         action: &Action,
-        result: Result<&Response, &ActionError>,
+        result: ActionResult<'_>,
     ) -> Option<Action> {
         let (reason, failed, done, attempt, name) = match action {
             Action::CreateNew { object, .. } => {

@@ -14,17 +14,16 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use client::k8s_openapi::api::core::v1::{Node, Pod};
-use client::{Informer, Informers, ObjectKey};
+use client::{Informer, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, Response};
-use crate::framework::controller::{Plan, Queue};
+use crate::framework::action::{Action, ActionResult};
+use crate::framework::builder::Builder;
+use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{self, selects};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::enqueue_controller_on_change;
 use crate::framework::key_state::KeyState;
-use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, Workloads};
 use crate::util::burst::Burst;
 use crate::util::history::{self, Current, REVISION_HASH, hash_of};
 use crate::util::int_or_percent::{Round, count};
@@ -42,9 +41,6 @@ pub struct DaemonSets {
     failures: KeyState<Backoffs>,
 }
 
-/// The DaemonSet controller.
-pub type DaemonSetController = WorkloadController<DaemonSets>;
-
 impl Workload for DaemonSet {
     fn may_adopt(&self, pod: &Pod) -> bool {
         selects(Some(&self.spec.selector), pod)
@@ -58,26 +54,21 @@ impl Reconciler for DaemonSets {
     type State = i32;
     const NAME: &'static str = "daemonset-controller";
 
-    fn new(informers: &Informers) -> DaemonSets {
-        DaemonSets { nodes: informers.of(), revisions: informers.of(), failures: KeyState::default() }
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.nodes), CacheRef::new(&self.revisions)]
-    }
-
-    fn watch(&self, workloads: &Workloads<DaemonSet>, queue: &Queue) {
-        enqueue_controller_on_change::<DaemonSet, _>(&self.revisions, queue);
-        let (queue, sets) = (queue.clone(), workloads.clone());
-        self.nodes.on_change(move |change| {
+    fn new(builder: &mut Builder<'_>, workloads: &Workloads<DaemonSet>) -> DaemonSets {
+        let nodes = builder.cache::<Node>();
+        let revisions = builder.cache::<ControllerRevision>();
+        builder.enqueue_owner::<DaemonSet, _>(&revisions);
+        let sets = workloads.clone();
+        builder.on_change(&nodes, move |change, queue| {
             let placement_inputs = |node: &Arc<Node>| {
                 let taints = node.spec.as_ref().and_then(|spec| spec.taints.clone());
                 (node.metadata.labels.clone(), taints)
             };
             if change.old.as_ref().map(placement_inputs) != change.new.as_ref().map(placement_inputs) {
-                sets.enqueue_all(&queue);
+                sets.enqueue_all(queue);
             }
         });
+        DaemonSets { nodes, revisions, failures: KeyState::default() }
     }
 
     fn reset(&self) {
@@ -110,7 +101,7 @@ impl Reconciler for DaemonSets {
         set: &DaemonSet,
         state: &mut Option<i32>,
         action: &Action,
-        result: Result<&Response, &ActionError>,
+        result: ActionResult<'_>,
     ) -> Option<Action> {
         history::record_collision(state, action, result);
         pod::event(set, action, result).map(|(event, _)| event)

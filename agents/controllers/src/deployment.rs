@@ -17,15 +17,15 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 use client::k8s_openapi::api::core::v1::Pod;
-use client::{Informer, Informers, ObjectKey};
+use client::{Informer, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Plan, Queue};
+use crate::framework::builder::Builder;
+use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{self, controller_name, controller_of, selects};
-use crate::framework::expectations::CacheRef;
-use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, Workloads};
 use crate::util::lookup;
 use crate::util::pod;
 use replica_sets::{ReplicaSets, replicas};
@@ -37,9 +37,6 @@ use strategy::{desired, is_rolling};
 pub struct Deployments {
     pods: Informer<Pod>,
 }
-
-/// The Deployment controller.
-pub type DeploymentController = WorkloadController<Deployments>;
 
 impl Workload<ReplicaSet> for Deployment {
     fn may_adopt(&self, set: &ReplicaSet) -> bool {
@@ -53,18 +50,11 @@ impl Reconciler for Deployments {
     type State = ();
     const NAME: &'static str = "deployment-controller";
 
-    fn new(informers: &Informers) -> Deployments {
-        Deployments { pods: informers.of() }
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.pods)]
-    }
-
-    fn watch(&self, workloads: &Workloads<Deployment, ReplicaSet>, queue: &Queue) {
+    fn new(builder: &mut Builder<'_>, workloads: &Workloads<Deployment, ReplicaSet>) -> Deployments {
+        let pods = builder.cache::<Pod>();
         // A `Recreate` rollout can continue once the last old pod has terminated.
-        let (queue, workloads) = (queue.clone(), workloads.clone());
-        self.pods.on_change(move |change| {
+        let workloads = workloads.clone();
+        builder.on_change(&pods, move |change, queue| {
             let terminated = change.new.as_ref().is_none_or(|pod| pod::is_finished(pod));
             let Some(pod) = change.latest().filter(|_| terminated) else { return };
             let namespace = pod.metadata.namespace.clone().unwrap_or_default();
@@ -74,6 +64,7 @@ impl Reconciler for Deployments {
                 queue.add(ObjectKey::new(namespace, name));
             }
         });
+        Deployments { pods }
     }
 
     fn plan(&self, input: SyncInput<'_, Deployments>) -> Plan {

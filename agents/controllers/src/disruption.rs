@@ -18,10 +18,9 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::Action;
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::framework::controller_ref::{api_group, controller_of, is_kind, matches};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
 use crate::util::int_or_percent::{Round, count};
 use crate::util::lookup;
 use crate::util::pod::{count_i32, is_ready, is_terminating, seconds_between};
@@ -30,8 +29,7 @@ use crate::util::pod::{count_i32, is_ready, is_terminating, seconds_between};
 const EVICTION_SECONDS: i64 = 120;
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// The PodDisruptionBudget controller.
-pub struct DisruptionController {
+struct DisruptionController {
     budgets: Informer<PodDisruptionBudget>,
     pods: Informer<Pod>,
     controllers: Informer<ReplicationController>,
@@ -40,19 +38,29 @@ pub struct DisruptionController {
     stateful: Informer<StatefulSet>,
 }
 
-impl DisruptionController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> DisruptionController {
-        DisruptionController {
-            budgets: informers.of(),
-            pods: informers.of(),
-            controllers: informers.of(),
-            sets: informers.of(),
-            deployments: informers.of(),
-            stateful: informers.of(),
+/// Creates the PodDisruptionBudget controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("controllermanager", informers).queue_name("disruption");
+    let budgets = builder.primary::<PodDisruptionBudget>();
+    let pods = builder.cache::<Pod>();
+    let controllers = builder.cache::<ReplicationController>();
+    let sets = builder.cache::<ReplicaSet>();
+    let deployments = builder.cache::<Deployment>();
+    let stateful = builder.cache::<StatefulSet>();
+    let cached_budgets = budgets.clone();
+    builder.on_change(&pods, move |change, queue| {
+        let Some(pod) = change.latest() else { return };
+        for budget in cached_budgets.list_in(pod.metadata.namespace.as_deref().unwrap_or_default()) {
+            let either = [&change.old, &change.new];
+            if either.into_iter().flatten().any(|pod| selects(&budget, pod)) {
+                queue.add(ObjectKey::of(budget.as_ref()));
+            }
         }
-    }
+    });
+    builder.build(DisruptionController { budgets, pods, controllers, sets, deployments, stateful })
+}
 
+impl DisruptionController {
     /// Returns the UID and `spec.replicas` of the workload that scales the pods of `owner`.
     fn scale(&self, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
         let key = ObjectKey::new(namespace, owner.name.clone());
@@ -84,43 +92,6 @@ impl DisruptionController {
 }
 
 impl Controller for DisruptionController {
-    fn name(&self) -> &'static str {
-        "controllermanager"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "disruption"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![
-            CacheRef::new(&self.budgets),
-            CacheRef::new(&self.pods),
-            CacheRef::new(&self.controllers),
-            CacheRef::new(&self.sets),
-            CacheRef::new(&self.deployments),
-            CacheRef::new(&self.stateful),
-        ]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.budgets, queue);
-        let (queue, budgets) = (queue.clone(), self.budgets.clone());
-        self.pods.on_change(move |change| {
-            let Some(pod) = change.latest() else { return };
-            for budget in budgets.list_in(pod.metadata.namespace.as_deref().unwrap_or_default()) {
-                let either = [&change.old, &change.new];
-                if either.into_iter().flatten().any(|pod| selects(&budget, pod)) {
-                    queue.add(ObjectKey::of(budget.as_ref()));
-                }
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.budgets)
-    }
-
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         let Some(budget) = self.budgets.get(key) else { return Plan::default() };
         let labels = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.match_labels.as_ref());

@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
+use client::Informers;
 use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::util::pod::{condition, is_finished, is_terminating, seconds_between};
 
 const DISRUPTED: Index<Pod> =
@@ -22,16 +22,14 @@ const DISRUPTED: Index<Pod> =
 const STALE_SECONDS: i64 = 120;
 const TYPE: &str = "DisruptionTarget";
 
-/// The controller for stale `DisruptionTarget` conditions. Keys identify pods.
-pub struct StaleDisruptionController {
-    pods: Informer<Pod>,
-}
-
-impl StaleDisruptionController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> StaleDisruptionController {
-        StaleDisruptionController { pods: informers.of() }
-    }
+/// Creates the controller for stale `DisruptionTarget` conditions. Keys identify pods.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("controllermanager", informers).queue_name("stale_pod_disruption");
+    let pods = builder.cache::<Pod>();
+    builder.start_with(&pods, |pods| pods.find_keys(&DISRUPTED, IndexValue::MATCH));
+    pods.add_index(&DISRUPTED);
+    builder.enqueue_if(&pods, |pod| disrupted_since(pod).is_some());
+    builder.plan_with(move |key, now| pods.get(key).map(|pod| plan(&pod, now)).unwrap_or_default())
 }
 
 /// Returns when `DisruptionTarget` was set, unless the pod is already terminating or finished.
@@ -42,38 +40,6 @@ fn disrupted_since(pod: &Pod) -> Option<Timestamp> {
     })?;
     let Time(at) = target.last_transition_time.as_ref()?;
     (!is_terminating(pod) && !is_finished(pod)).then_some(*at)
-}
-
-impl Controller for StaleDisruptionController {
-    fn name(&self) -> &'static str {
-        "controllermanager"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "stale_pod_disruption"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.pods)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        self.pods.add_index(&DISRUPTED);
-        let queue = queue.clone();
-        self.pods.on_change(move |change| {
-            if let Some(pod) = change.new.as_ref().filter(|pod| disrupted_since(pod).is_some()) {
-                queue.add(ObjectKey::of(pod.as_ref()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.pods.find_keys(&DISRUPTED, IndexValue::MATCH)
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        self.pods.get(key).map(|pod| plan(&pod, now)).unwrap_or_default()
-    }
 }
 
 /// Sets the condition to `False` once it is stale.

@@ -14,94 +14,50 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::keys_of;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::util::lookup;
 use crate::util::pod::{condition, force_delete, is_finished, is_terminating, mark_disrupted, node_name};
 
 /// The reason of a fenced pod's `DisruptionTarget` condition.
 const REASON: &str = "DeletionByFencing";
 
-/// The controller. Keys identify nodes.
-pub struct FencedPodsController {
-    nodes: Informer<Node>,
-    leases: Informer<Lease>,
-    pods: Informer<Pod>,
-    claims: Informer<PersistentVolumeClaim>,
-    volumes: Informer<PersistentVolume>,
-}
-
-impl FencedPodsController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> FencedPodsController {
-        FencedPodsController {
-            nodes: informers.of(),
-            leases: informers.of(),
-            pods: informers.of(),
-            claims: informers.of(),
-            volumes: informers.of(),
+/// Creates the controller. Keys identify nodes.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("fencing-controller", informers);
+    let nodes = builder.cache::<Node>();
+    let leases = builder.cache::<Lease>();
+    let pods = builder.cache::<Pod>();
+    let claims = builder.cache::<PersistentVolumeClaim>();
+    let volumes = builder.cache::<PersistentVolume>();
+    builder.start_with(&nodes, Informer::keys);
+    builder.on_change(&leases, move |change, queue| {
+        for lease in change.old.iter().chain(&change.new).filter(|lease| fence_of(lease).is_some()) {
+            queue.add(ObjectKey::new("", lease.name_any()));
         }
-    }
-
-    /// Returns a pod's CSI volumes, named as in a Node's `status.volumesInUse`.
-    fn volumes_of(&self, pod: &Pod) -> Vec<String> {
-        let resolve = |claim: String| {
-            let claim = self.claims.get(&ObjectKey::new(pod.namespace()?, claim))?;
-            let volume = self.volumes.get(&ObjectKey::new("", volume_name(&claim)))?;
-            csi(&volume).map(|csi| unique_volume_name(&csi.driver, &csi.volume_handle))
-        };
-        claim_names(pod).into_iter().filter_map(resolve).collect()
-    }
+    });
+    builder.enqueue_if(&nodes, is_tainted);
+    builder.plan_with(move |key, now| {
+        let Some(node) = nodes.get(key) else { return Plan::default() };
+        let lease = leases.get(&ObjectKey::new(LEASE_NAMESPACE, &key.name));
+        let pods = || lookup::pods_on_node(&pods, &key.name);
+        let volumes_of = &|pod: &Pod| volumes_of(pod, &claims, &volumes);
+        plan(&View { node: &node, lease: lease.as_deref(), pods: &pods, volumes_of, now }).into()
+    })
 }
 
-impl Controller for FencedPodsController {
-    fn name(&self) -> &'static str {
-        "fencing-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![
-            CacheRef::new(&self.nodes),
-            CacheRef::new(&self.leases),
-            CacheRef::new(&self.pods),
-            CacheRef::new(&self.claims),
-            CacheRef::new(&self.volumes),
-        ]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let own = queue.clone();
-        self.leases.on_change(move |change| {
-            for lease in change.old.iter().chain(&change.new).filter(|lease| fence_of(lease).is_some()) {
-                own.add(ObjectKey::new("", lease.name_any()));
-            }
-        });
-        let queue = queue.clone();
-        self.nodes.on_change(move |change| {
-            if let Some(node) = change.new.as_deref().filter(|node| is_tainted(node)) {
-                queue.add(ObjectKey::of(node));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.nodes)
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        let Some(node) = self.nodes.get(key) else { return Plan::default() };
-        let lease = self.leases.get(&ObjectKey::new(LEASE_NAMESPACE, &key.name));
-        let pods = || lookup::pods_on_node(&self.pods, &key.name);
-        plan(&View {
-            node: &node,
-            lease: lease.as_deref(),
-            pods: &pods,
-            volumes_of: &|pod| self.volumes_of(pod),
-            now,
-        })
-        .into()
-    }
+/// Returns a pod's CSI volumes, named as in a Node's `status.volumesInUse`.
+fn volumes_of(
+    pod: &Pod,
+    claims: &Informer<PersistentVolumeClaim>,
+    volumes: &Informer<PersistentVolume>,
+) -> Vec<String> {
+    let resolve = |claim: String| {
+        let claim = claims.get(&ObjectKey::new(pod.namespace()?, claim))?;
+        let volume = volumes.get(&ObjectKey::new("", volume_name(&claim)))?;
+        csi(&volume).map(|csi| unique_volume_name(&csi.driver, &csi.volume_handle))
+    };
+    claim_names(pod).into_iter().filter_map(resolve).collect()
 }
 
 /// The inputs for syncing a node.

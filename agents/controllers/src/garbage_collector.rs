@@ -20,16 +20,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::ObjectKey;
 use client::informer::DynamicInformer;
 use client::kube::core::ObjectMeta;
+use client::{Informers, ObjectKey};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::action::{Action, ActionError, ActionResult, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Queue, Runnable};
 use crate::framework::expectations::CacheRef;
 use crate::framework::resource_monitors::{Monitor, MonitorChanges, ResourceMonitors, Round};
 use graph::{Graph, KindId, Node};
@@ -45,10 +46,26 @@ const BARRIER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest that a failing cache or discovery endpoint can delay an owner's finalizer.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The garbage collector. A key has the namespace of an object, and its UID as the name.
-pub struct GarbageCollector {
+struct GarbageCollector {
     monitors: Arc<ResourceMonitors>,
     state: Arc<Mutex<State>>,
+}
+
+/// Creates the garbage collector. A key has the namespace of an object, and its UID as the name.
+/// It runs `monitors` as its background task.
+pub fn controller(informers: &Informers, monitors: Arc<ResourceMonitors>) -> Runnable {
+    let mut builder = Builder::new("garbage-collector-controller", informers)
+        .queue_name("garbage_collector_attempt_to_delete");
+    // All caches are dynamic; `plan` checks the ones that each key depends on.
+    let state = Arc::<Mutex<State>>::default();
+    let shared = state.clone();
+    builder.start_with_keys(move || {
+        let state = shared.lock();
+        state.graph.candidates().into_iter().map(|uid| state.key_of(uid)).collect()
+    });
+    let (shared, queue) = (state.clone(), builder.queue());
+    monitors.on_change(move |changes| sync_kinds(&shared, &queue, changes));
+    builder.build(GarbageCollector { monitors, state })
 }
 
 #[derive(Default)]
@@ -70,11 +87,6 @@ struct Barrier {
 }
 
 impl GarbageCollector {
-    /// Creates a garbage collector that runs `monitors` as its background task.
-    pub fn new(monitors: Arc<ResourceMonitors>) -> GarbageCollector {
-        GarbageCollector { monitors, state: Arc::default() }
-    }
-
     /// Returns whether the finalizer of the terminating owner `uid` may be processed now.
     fn pass_barrier(&self, state: &mut State, uid: &str) -> bool {
         let synced = state.caches.keys().map(|kind| state.synced_version(*kind)).min().unwrap_or(0);
@@ -165,36 +177,13 @@ fn enqueue(state: &Mutex<State>, queue: &Queue, uids: Vec<String>) {
 }
 
 impl Controller for GarbageCollector {
-    fn name(&self) -> &'static str {
-        "garbage-collector-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "garbage_collector_attempt_to_delete"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        // All caches are dynamic; `plan` checks the ones that each key depends on.
-        Vec::new()
-    }
-
     fn dynamic_cache(&self, target: &Target) -> Option<CacheRef> {
         let Monitor { resource, informer } = self.monitors.get(&target.group_resource())?;
         Some(CacheRef::dynamic(&resource.group, &resource.plural, informer))
     }
 
-    fn watch(&self, queue: &Queue) {
-        let (state, queue) = (self.state.clone(), queue.clone());
-        self.monitors.on_change(move |changes| sync_kinds(&state, &queue, changes));
-    }
-
     fn background_task(&self) -> Option<BoxFuture<'static, ()>> {
         Some(Box::pin(self.monitors.clone().run()))
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        let state = self.state.lock();
-        state.graph.candidates().into_iter().map(|uid| state.key_of(uid)).collect()
     }
 
     fn reset(&self) {
@@ -229,12 +218,7 @@ impl Controller for GarbageCollector {
         Plan { actions, requeue_after: uses_live_owner.get().then_some(LIVE_OWNER_TTL) }
     }
 
-    fn on_result(
-        &self,
-        _: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, _: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         if let (Action::VerifyAbsent { uid, .. }, Err(ActionError::Present { .. })) = (action, result) {
             let live_owners = &mut self.state.lock().live_owners;
             if live_owners.len() >= LIVE_OWNERS_MAX {

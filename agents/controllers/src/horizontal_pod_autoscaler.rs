@@ -27,11 +27,10 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::action::{Action, ActionError, ActionResult, Response, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::framework::controller_ref::{api_group, selects, workload_selector};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::keys_of;
 use crate::framework::key_state::KeyState;
 use crate::framework::resource_monitors::ResourceMonitors;
 use crate::util::lookup;
@@ -48,8 +47,7 @@ const IMMEDIATELY: Duration = Duration::from_millis(1);
 /// The condition that tells a workload that this controller has scaled to zero from one that its owner has stopped.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 
-/// The HorizontalPodAutoscaler controller.
-pub struct HorizontalPodAutoscalerController {
+struct HorizontalPodAutoscalerController {
     autoscalers: Informer<HorizontalPodAutoscaler>,
     pods: Informer<Pod>,
     deployments: Informer<Deployment>,
@@ -58,6 +56,38 @@ pub struct HorizontalPodAutoscalerController {
     controllers: Informer<ReplicationController>,
     monitors: Arc<ResourceMonitors>,
     states: KeyState<HpaState>,
+}
+
+/// Creates the HorizontalPodAutoscaler controller.
+pub fn controller(informers: &Informers, monitors: Arc<ResourceMonitors>) -> Runnable {
+    let mut builder =
+        Builder::new("horizontal-pod-autoscaler", informers).queue_name("horizontalpodautoscaler");
+    let autoscalers = builder.cache::<HorizontalPodAutoscaler>();
+    let pods = builder.cache::<Pod>();
+    let deployments = builder.cache::<Deployment>();
+    let sets = builder.cache::<ReplicaSet>();
+    let stateful = builder.cache::<StatefulSet>();
+    let controllers = builder.cache::<ReplicationController>();
+    builder.start_with(&autoscalers, Informer::keys);
+    builder.on_change(&autoscalers, move |change, queue| {
+        // Ignore status-only updates, which this controller writes itself.
+        let spec = |autoscaler: &Arc<HorizontalPodAutoscaler>| autoscaler.spec.clone();
+        if change.old.as_ref().map(spec) != change.new.as_ref().map(spec)
+            && let Some(autoscaler) = change.latest()
+        {
+            queue.add(ObjectKey::of(autoscaler.as_ref()));
+        }
+    });
+    builder.build(HorizontalPodAutoscalerController {
+        autoscalers,
+        pods,
+        deployments,
+        sets,
+        stateful,
+        controllers,
+        monitors,
+        states: KeyState::default(),
+    })
 }
 
 /// The in-memory state of one autoscaler.
@@ -72,20 +102,6 @@ struct HpaState {
 }
 
 impl HorizontalPodAutoscalerController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers, monitors: Arc<ResourceMonitors>) -> HorizontalPodAutoscalerController {
-        HorizontalPodAutoscalerController {
-            autoscalers: informers.of(),
-            pods: informers.of(),
-            deployments: informers.of(),
-            sets: informers.of(),
-            stateful: informers.of(),
-            controllers: informers.of(),
-            monitors,
-            states: KeyState::default(),
-        }
-    }
-
     /// Resolves the autoscaler's `scaleTargetRef`.
     fn scaled(&self, namespace: &str, autoscaler: &HorizontalPodAutoscaler) -> Option<ScaleTarget> {
         fn find<K: Kind>(
@@ -174,42 +190,6 @@ impl HorizontalPodAutoscalerController {
 }
 
 impl Controller for HorizontalPodAutoscalerController {
-    fn name(&self) -> &'static str {
-        "horizontal-pod-autoscaler"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "horizontalpodautoscaler"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![
-            CacheRef::new(&self.autoscalers),
-            CacheRef::new(&self.pods),
-            CacheRef::new(&self.deployments),
-            CacheRef::new(&self.sets),
-            CacheRef::new(&self.stateful),
-            CacheRef::new(&self.controllers),
-        ]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let queue = queue.clone();
-        self.autoscalers.on_change(move |change| {
-            // Ignore status-only updates, which this controller writes itself.
-            let spec = |autoscaler: &Arc<HorizontalPodAutoscaler>| autoscaler.spec.clone();
-            if change.old.as_ref().map(spec) != change.new.as_ref().map(spec)
-                && let Some(autoscaler) = change.latest()
-            {
-                queue.add(ObjectKey::of(autoscaler.as_ref()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.autoscalers)
-    }
-
     fn reset(&self) {
         self.states.clear();
     }
@@ -245,12 +225,7 @@ impl Controller for HorizontalPodAutoscalerController {
         Plan { actions, requeue_after: Some(SYNC_PERIOD) }
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         match (action, result) {
             (Action::Read { path }, Ok(result)) => {
                 let read = match result {

@@ -22,18 +22,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::ObjectKey;
 use client::k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::{Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::action::{Action, ActionResult, Target};
+use crate::framework::builder::Builder;
 use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{self, controller_of, selects};
 use crate::framework::key_state::KeyState;
-use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, Workloads};
 use crate::util::pod::{
     count_i32, is_active, is_finished as pod_is_finished, is_ready, is_terminating, positive,
 };
@@ -52,9 +53,6 @@ pub struct JobReconciler {
     backoff: KeyState<BackoffRecord>,
 }
 
-/// The Job controller.
-pub type JobController = WorkloadController<JobReconciler>;
-
 impl Workload for Job {
     fn may_adopt(&self, pod: &Pod) -> bool {
         selects(self.spec.as_ref().and_then(|spec| spec.selector.as_ref()), pod)
@@ -67,7 +65,7 @@ impl Reconciler for JobReconciler {
     type State = ();
     const NAME: &'static str = "job-controller";
 
-    fn new(_: &Informers) -> JobReconciler {
+    fn new(_: &mut Builder<'_>, _: &Workloads<Job>) -> JobReconciler {
         JobReconciler { backoff: KeyState::default() }
     }
 
@@ -97,7 +95,7 @@ impl Reconciler for JobReconciler {
         job: &Job,
         _: &mut Option<()>,
         action: &Action,
-        result: Result<&Response, &ActionError>,
+        result: ActionResult<'_>,
     ) -> Option<Action> {
         crate::util::pod::event(job, action, result).map(|(event, _)| event)
     }

@@ -9,15 +9,14 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::{Endpoints, Service};
 use client::k8s_openapi::api::discovery::v1::EndpointSlice;
-use client::{Informer, Informers, ObjectKey};
+use client::{Informers, ObjectKey};
 use futures::future::join_all;
-use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for a TLS handshake and a quorum read across regions. With the two intervals, it bounds the time
@@ -84,73 +83,38 @@ pub async fn probe_masters<F: Future<Output = bool>>(
     }
 }
 
-/// The controller for the endpoints of the `kubernetes` Service.
-pub struct KubernetesServiceController {
-    services: Informer<Service>,
-    endpoints: Informer<Endpoints>,
-    slices: Informer<EndpointSlice>,
+/// Creates a controller that publishes the addresses found by [`probe_masters`], with `port`.
+pub fn controller(
+    informers: &Informers,
     live: watch::Receiver<BTreeSet<Ipv4Addr>>,
     port: u16,
     has_scheduler: bool,
-}
-
-impl KubernetesServiceController {
-    /// Creates a controller that publishes the addresses found by [`probe_masters`], with `port`.
-    pub fn new(
-        informers: &Informers,
-        live: watch::Receiver<BTreeSet<Ipv4Addr>>,
-        port: u16,
-        has_scheduler: bool,
-    ) -> Self {
-        KubernetesServiceController {
-            services: informers.of(),
-            endpoints: informers.of(),
-            slices: informers.of(),
-            live,
-            port,
-            has_scheduler,
-        }
-    }
-
-    fn actions(&self, service: MasterService) -> Vec<Action> {
-        let key = service.key();
-        let found = self.services.get(&key);
-        if service == SCHEDULER && !self.has_scheduler {
-            let slice = self.slices.get(&key).map(|slice| Action::delete(slice.as_ref(), ""));
-            return found.map(|found| Action::delete(found.as_ref(), "")).into_iter().chain(slice).collect();
-        }
-        let mut actions = Vec::new();
-        if let (None, Some(job)) = (found, service.job) {
-            actions.push(service.create(job, self.port));
-        }
-        let endpoints = json!(self.endpoints.get(&key).as_deref());
-        let slice = json!(self.slices.get(&key).as_deref());
-        actions.extend(plan(service, &self.live.borrow(), self.port, &endpoints, &slice));
-        actions
-    }
-}
-
-impl Controller for KubernetesServiceController {
-    fn name(&self) -> &'static str {
-        "kubernetes-service-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.endpoints), CacheRef::new(&self.slices), CacheRef::new(&self.services)]
-    }
-
-    fn watch(&self, _: &Queue) {}
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        SERVICES.iter().map(MasterService::key).collect()
-    }
-
-    fn plan(&self, key: &ObjectKey, _now: Timestamp) -> Plan {
+) -> Runnable {
+    let mut builder = Builder::new("kubernetes-service-controller", informers);
+    let endpoints = builder.cache::<Endpoints>();
+    let slices = builder.cache::<EndpointSlice>();
+    let services = builder.cache::<Service>();
+    builder.start_with_keys(|| SERVICES.iter().map(MasterService::key).collect());
+    builder.plan_with(move |key, _now| {
         let Some(service) = SERVICES.into_iter().find(|service| service.key() == *key) else {
             return Plan::default();
         };
-        Plan { actions: self.actions(service), requeue_after: Some(SYNC_INTERVAL) }
-    }
+        let found = services.get(key);
+        if service == SCHEDULER && !has_scheduler {
+            let slice = slices.get(key).map(|slice| Action::delete(slice.as_ref(), ""));
+            let actions =
+                found.map(|found| Action::delete(found.as_ref(), "")).into_iter().chain(slice).collect();
+            return Plan { actions, requeue_after: Some(SYNC_INTERVAL) };
+        }
+        let mut actions = Vec::new();
+        if let (None, Some(job)) = (found, service.job) {
+            actions.push(service.create(job, port));
+        }
+        let endpoints = json!(endpoints.get(key).as_deref());
+        let slice = json!(slices.get(key).as_deref());
+        actions.extend(plan(service, &live.borrow(), port, &endpoints, &slice));
+        Plan { actions, requeue_after: Some(SYNC_INTERVAL) }
+    })
 }
 
 /// Returns the writes that make the Endpoints and EndpointSlice list `live`. An empty set is treated as a

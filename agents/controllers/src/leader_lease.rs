@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
-use client::{Informer, Informers, ObjectKey};
+use client::{Informers, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 
 const NAMESPACE: &str = "kube-system";
 /// The Lease names. All of them mirror the same leader lease.
@@ -24,39 +24,15 @@ const RENEWAL: Duration = Duration::from_secs(60);
 /// The `leaseDurationSeconds` reported to readers.
 const DURATION_SECONDS: i32 = 90;
 
-/// The controller that mirrors the leader lease.
-pub struct LeaderLeaseController {
-    leases: Informer<Lease>,
-    member: String,
-    has_scheduler: bool,
-}
-
-impl LeaderLeaseController {
-    /// Creates the controller for the master named `member`.
-    pub fn new(informers: &Informers, member: String, has_scheduler: bool) -> LeaderLeaseController {
-        LeaderLeaseController { leases: informers.of(), member, has_scheduler }
-    }
-}
-
-impl Controller for LeaderLeaseController {
-    fn name(&self) -> &'static str {
-        "leader-lease-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.leases)]
-    }
-
-    fn watch(&self, _: &Queue) {}
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        let names = NAMES.iter().filter(|name| self.has_scheduler || **name != "kube-scheduler");
+/// Creates the controller for the master named `member`.
+pub fn controller(informers: &Informers, member: String, has_scheduler: bool) -> Runnable {
+    let mut builder = Builder::new("leader-lease-controller", informers);
+    let leases = builder.cache::<Lease>();
+    builder.start_with_keys(move || {
+        let names = NAMES.iter().filter(|name| has_scheduler || **name != "kube-scheduler");
         names.map(|name| ObjectKey::new(NAMESPACE, *name)).collect()
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        plan(&key.name, &self.member, self.leases.get(key).as_deref(), now)
-    }
+    });
+    builder.plan_with(move |key, now| plan(&key.name, &member, leases.get(key).as_deref(), now))
 }
 
 /// Acquires or renews one Lease on behalf of `member`, which holds the leader lease.

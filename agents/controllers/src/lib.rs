@@ -56,9 +56,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::Informers;
+use client::k8s_openapi::api::apps::v1::ReplicaSet;
+use client::k8s_openapi::api::core::v1::ReplicationController;
 
-pub use framework::controller::Controller;
+pub use framework::controller::Runnable;
 use framework::resource_monitors::ResourceMonitors;
+use framework::workload;
+
 pub use framework::runner::{FencedClient, run};
 
 /// The cluster settings that controllers need.
@@ -84,62 +88,50 @@ pub struct ControllersConfig {
 
 /// Creates the controllers and starts their informers. The caller adds those that need other dependencies:
 /// [`certificates`], [`cloud`] and [`kubernetes_service`].
-pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Arc<dyn Controller>> {
-    let ControllersConfig {
-        root_ca_pem,
-        pod_cidr,
-        node_mask,
-        service_cidr,
-        node_monitor_grace,
-        member,
-        has_scheduler,
-    } = config;
+pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Runnable> {
     util::lookup::index_pods(&informers.of());
     let monitors = Arc::new(ResourceMonitors::new(informers.clone()));
     vec![
-        Arc::new(service_account::ServiceAccountsController::new(informers)),
-        Arc::new(root_ca_publisher::RootCaController::new(informers, root_ca_pem.clone())),
-        Arc::new(trust_bundle_publisher::TrustBundlePublisher::new(informers, root_ca_pem.clone())),
-        Arc::new(service_account_token::TokensController::new(informers, root_ca_pem)),
-        Arc::new(namespace::NamespaceController::new(informers)),
-        Arc::new(replicaset::ReplicaSetController::new(informers)),
-        Arc::new(replicaset::ReplicationControllerController::new(informers)),
-        Arc::new(deployment::DeploymentController::new(informers)),
-        Arc::new(node_ipam::NodeIpamController::new(informers, &pod_cidr, node_mask, &service_cidr)),
-        Arc::new(service_cidrs::ServiceCidrController::new(informers)),
-        Arc::new(node_lifecycle::NodeLifecycleController::new(informers, node_monitor_grace)),
-        Arc::new(fenced_pods::FencedPodsController::new(informers)),
-        Arc::new(taint_eviction::TaintEvictionController::new(informers)),
-        Arc::new(endpoints::slices::EndpointSliceController::new(informers)),
-        Arc::new(endpoints::mirroring::MirroringController::new(informers)),
-        Arc::new(endpoints::legacy::EndpointsController::new(informers)),
-        Arc::new(daemonset::DaemonSetController::new(informers)),
-        Arc::new(statefulset::StatefulSetController::new(informers)),
-        Arc::new(job::JobController::new(informers)),
-        Arc::new(cronjob::CronJobController::new(informers)),
-        Arc::new(ttl_after_finished::TtlAfterFinishedController::new(informers)),
-        Arc::new(disruption::DisruptionController::new(informers)),
-        Arc::new(disruption_target::StaleDisruptionController::new(informers)),
-        Arc::new(clusterrole_aggregation::ClusterRoleAggregationController::new(informers)),
-        Arc::new(resource_quota::ResourceQuotaController::new(informers, monitors.clone())),
-        Arc::new(devices::pod_claims::PodClaimsController::new(informers)),
-        Arc::new(devices::claim_release::ClaimReleaseController::new(informers)),
-        Arc::new(devices::taint_eviction::DeviceTaintEvictionController::new(informers)),
-        Arc::new(volumes::binder::VolumeBinder::new(informers)),
-        Arc::new(volumes::reclaim::VolumeReclaimer::new(informers)),
-        Arc::new(volumes::protection::VolumeProtection::new(informers)),
-        Arc::new(volumes::protection::AttributesClassProtection::new(informers)),
-        Arc::new(volumes::protection::ClaimProtection::new(informers)),
-        Arc::new(volumes::ephemeral::EphemeralVolumeController::new(informers)),
-        Arc::new(volumes::attach_detach::VolumeAttacher::new(informers)),
-        Arc::new(volumes::attach_detach::AttachedVolumes::new(informers)),
-        Arc::new(horizontal_pod_autoscaler::HorizontalPodAutoscalerController::new(
-            informers,
-            monitors.clone(),
-        )),
-        Arc::new(leader_lease::LeaderLeaseController::new(informers, member, has_scheduler)),
-        Arc::new(storage_version_migrator::StorageVersionMigrator::new(informers, monitors.clone())),
-        Arc::new(garbage_collector::GarbageCollector::new(monitors)),
-        Arc::new(pod_gc::PodGcController::new(informers)),
+        service_account::controller(informers),
+        root_ca_publisher::controller(informers, config.root_ca_pem.clone()),
+        trust_bundle_publisher::controller(informers, config.root_ca_pem.clone()),
+        service_account_token::controller(informers, config.root_ca_pem),
+        namespace::controller(informers),
+        workload::controller::<replicaset::Replicas<ReplicaSet>>(informers),
+        workload::controller::<replicaset::Replicas<ReplicationController>>(informers),
+        workload::controller::<deployment::Deployments>(informers),
+        node_ipam::controller(informers, &config.pod_cidr, config.node_mask, &config.service_cidr),
+        service_cidrs::controller(informers),
+        node_lifecycle::controller(informers, config.node_monitor_grace),
+        fenced_pods::controller(informers),
+        taint_eviction::controller(informers),
+        endpoints::slices::controller(informers),
+        endpoints::mirroring::controller(informers),
+        endpoints::legacy::controller(informers),
+        workload::controller::<daemonset::DaemonSets>(informers),
+        workload::controller::<statefulset::StatefulSets>(informers),
+        workload::controller::<job::JobReconciler>(informers),
+        workload::controller::<cronjob::CronJobs>(informers),
+        ttl_after_finished::controller(informers),
+        disruption::controller(informers),
+        disruption_target::controller(informers),
+        clusterrole_aggregation::controller(informers),
+        resource_quota::controller(informers, monitors.clone()),
+        devices::pod_claims::controller(informers),
+        devices::claim_release::controller(informers),
+        devices::taint_eviction::controller(informers),
+        volumes::binder::controller(informers),
+        volumes::reclaim::controller(informers),
+        volumes::protection::volume_controller(informers),
+        volumes::protection::attributes_class_controller(informers),
+        volumes::protection::claim_controller(informers),
+        volumes::ephemeral::controller(informers),
+        volumes::attach_detach::attacher(informers),
+        volumes::attach_detach::node_status_controller(informers),
+        horizontal_pod_autoscaler::controller(informers, monitors.clone()),
+        leader_lease::controller(informers, config.member, config.has_scheduler),
+        storage_version_migrator::controller(informers, monitors.clone()),
+        garbage_collector::controller(informers, monitors),
+        pod_gc::controller(informers),
     ]
 }

@@ -13,56 +13,32 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, ContentReport, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::action::{Action, ActionResult, ContentReport, Response, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
+use crate::util::lookup;
 
 /// The entry in `spec.finalizers` that this controller removes.
 const FINALIZER: &str = "kubernetes";
 /// The requeue delay while content remains, such as pods in their grace period.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The namespace controller.
-pub struct NamespaceController {
+struct NamespaceController {
     namespaces: Informer<Namespace>,
     /// The result of the last deletion attempt, by namespace name.
     reports: Mutex<BTreeMap<String, ContentReport>>,
 }
 
-impl NamespaceController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> NamespaceController {
-        NamespaceController { namespaces: informers.of(), reports: Mutex::default() }
-    }
+/// Creates the namespace controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("namespace-controller", informers);
+    let namespaces = builder.cache::<Namespace>();
+    builder.start_with(&namespaces, |namespaces| lookup::keys_where(namespaces, is_terminating));
+    builder.enqueue_if(&namespaces, is_terminating);
+    builder.build(NamespaceController { namespaces, reports: Mutex::default() })
 }
 
 impl Controller for NamespaceController {
-    fn name(&self) -> &'static str {
-        "namespace-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.namespaces)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let queue = queue.clone();
-        self.namespaces.on_change(move |change| {
-            if let Some(namespace) = change.new.as_ref().filter(|namespace| is_terminating(namespace)) {
-                queue.add(ObjectKey::of(namespace.as_ref()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.namespaces
-            .list()
-            .iter()
-            .filter(|ns| is_terminating(ns))
-            .map(|ns| ObjectKey::of(ns.as_ref()))
-            .collect()
-    }
-
     fn reset(&self) {
         self.reports.lock().clear();
     }
@@ -76,12 +52,7 @@ impl Controller for NamespaceController {
         }
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        _: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, _: &Action, result: ActionResult<'_>) -> Option<Action> {
         if let Ok(Response::NamespaceContent(report)) = result {
             let mut reports = self.reports.lock();
             reports.insert(key.name.clone(), report.clone());

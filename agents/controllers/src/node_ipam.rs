@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Node;
-use client::{Informer, Informers, ObjectKey};
+use client::{Informers, ObjectKey};
 use ipnet::Ipv4Net;
-use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 
 /// The delay of a sync, for each node of the cluster. A sync reads all nodes, so in a large cluster many new ones share one.
 const DELAY_PER_NODE: Duration = Duration::from_micros(200);
@@ -29,60 +28,32 @@ pub struct CidrConfig {
     pub reserved: Option<Ipv4Net>,
 }
 
-/// The node IPAM controller. It uses a single key so that allocations are serialized.
-pub struct NodeIpamController {
-    nodes: Informer<Node>,
-    config: Option<CidrConfig>,
-}
-
-impl NodeIpamController {
-    /// Creates the controller. It allocates nothing unless `pod_cidr` is an IPv4 CIDR that fits `node_mask`.
-    pub fn new(informers: &Informers, pod_cidr: &str, node_mask: u8, service_cidr: &str) -> Self {
-        let config = parse_cidr(pod_cidr).filter(|pods| (pods.prefix_len()..=32).contains(&node_mask));
-        if config.is_none() {
-            tracing::warn!(
-                pod_cidr,
-                node_mask,
-                "invalid pod CIDR or node mask; node CIDR allocation is disabled"
-            );
+/// Creates the node IPAM controller. It uses a single key so that allocations are serialized.
+/// It allocates nothing unless `pod_cidr` is an IPv4 CIDR that fits `node_mask`.
+pub fn controller(informers: &Informers, pod_cidr: &str, node_mask: u8, service_cidr: &str) -> Runnable {
+    let mut builder = Builder::new("cidrAllocator", informers);
+    let config = parse_cidr(pod_cidr).filter(|pods| (pods.prefix_len()..=32).contains(&node_mask));
+    if config.is_none() {
+        tracing::warn!(
+            pod_cidr,
+            node_mask,
+            "invalid pod CIDR or node mask; node CIDR allocation is disabled"
+        );
+    }
+    let config = config.map(|pods| CidrConfig { pods, node_mask, reserved: parse_cidr(service_cidr) });
+    let nodes = builder.cache::<Node>();
+    builder.start_with_keys(|| vec![ObjectKey::default()]);
+    let cached_nodes = nodes.clone();
+    builder.on_change(&nodes, move |change, queue| {
+        let needs_sync = change.new.as_ref().is_none_or(|node| pod_cidr_of(node).is_none());
+        if needs_sync {
+            queue.add_after(ObjectKey::default(), DELAY_PER_NODE.mul_f64(cached_nodes.count() as f64));
         }
-        let reserved = parse_cidr(service_cidr);
-        NodeIpamController {
-            nodes: informers.of(),
-            config: config.map(|pods| CidrConfig { pods, node_mask, reserved }),
-        }
-    }
-}
-
-impl Controller for NodeIpamController {
-    fn name(&self) -> &'static str {
-        "cidrAllocator"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.nodes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let (queue, nodes) = (queue.clone(), self.nodes.clone());
-        self.nodes.on_change(move |change| {
-            let needs_sync = change.new.as_ref().is_none_or(|node| pod_cidr_of(node).is_none());
-            if needs_sync {
-                queue.add_after(ObjectKey::default(), DELAY_PER_NODE.mul_f64(nodes.count() as f64));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        vec![ObjectKey::default()]
-    }
-
-    fn plan(&self, _: &ObjectKey, _: Timestamp) -> Plan {
-        match &self.config {
-            Some(config) => plan(&self.nodes.list(), config).into(),
-            None => Plan::default(),
-        }
-    }
+    });
+    builder.plan_with(move |_, _| match &config {
+        Some(config) => plan(&nodes.list(), config).into(),
+        None => Plan::default(),
+    })
 }
 
 /// Parses an IPv4 CIDR and clears its host bits.

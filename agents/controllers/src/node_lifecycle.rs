@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::action::{Action, ActionResult, Response, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::util::lookup;
 use crate::util::pod::{condition, is_ready, node_name};
 
@@ -68,74 +68,51 @@ impl Heartbeat {
     }
 }
 
-/// The node lifecycle controller.
-pub struct NodeLifecycleController {
+struct NodeLifecycleController {
     nodes: Informer<Node>,
-    leases: Informer<Lease>,
     pods: Informer<Pod>,
     last_heartbeat: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
     zones: Arc<Mutex<Zones>>,
     grace: Duration,
 }
 
-impl NodeLifecycleController {
-    /// Creates a controller that marks a node `Unknown` after `grace` without a heartbeat.
-    pub fn new(informers: &Informers, grace: Duration) -> NodeLifecycleController {
-        NodeLifecycleController {
-            nodes: informers.of(),
-            leases: informers.of(),
-            pods: informers.of(),
-            last_heartbeat: Arc::default(),
-            zones: Arc::default(),
-            grace,
+/// Creates a controller that marks a node `Unknown` after `grace` without a heartbeat.
+pub fn controller(informers: &Informers, grace: Duration) -> Runnable {
+    let mut builder = Builder::new("node-controller", informers).queue_name("node_lifecycle_controller");
+    let nodes = builder.cache::<Node>();
+    let leases = builder.cache::<Lease>();
+    let pods = builder.cache::<Pod>();
+    let controller =
+        NodeLifecycleController { nodes, pods, last_heartbeat: Arc::default(), zones: Arc::default(), grace };
+    builder.start_with(&controller.nodes, Informer::keys);
+    let last_heartbeat = controller.last_heartbeat.clone();
+    leases.on_change(move |change| {
+        let Some(lease) = &change.new else { return };
+        if lease.metadata.namespace.as_deref() == Some(LEASE_NAMESPACE) {
+            let name = lease.metadata.name.clone().unwrap_or_default();
+            let version = lease.metadata.resource_version.as_deref();
+            last_heartbeat.lock().entry(name).or_insert_with(Heartbeat::now).observe_lease(version);
         }
-    }
+    });
+    let (last_heartbeat, zones) = (controller.last_heartbeat.clone(), controller.zones.clone());
+    builder.on_change(&controller.nodes, move |change, queue| {
+        let Some(node) = change.latest() else { return };
+        let key = ObjectKey::of(node.as_ref());
+        zones.lock().set(&key.name, change.new.as_deref());
+        let mut last_heartbeat = last_heartbeat.lock();
+        if change.new.is_none() {
+            last_heartbeat.remove(&key.name);
+        } else if ready_heartbeat(change.old.as_deref()) != ready_heartbeat(change.new.as_deref()) {
+            last_heartbeat.entry(key.name.clone()).or_insert_with(Heartbeat::now).observed_at =
+                heartbeat_clock();
+        }
+        drop(last_heartbeat);
+        queue.add(key);
+    });
+    builder.build(controller)
 }
 
 impl Controller for NodeLifecycleController {
-    fn name(&self) -> &'static str {
-        "node-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "node_lifecycle_controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.nodes), CacheRef::new(&self.leases), CacheRef::new(&self.pods)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let last_heartbeat = self.last_heartbeat.clone();
-        self.leases.on_change(move |change| {
-            let Some(lease) = &change.new else { return };
-            if lease.metadata.namespace.as_deref() == Some(LEASE_NAMESPACE) {
-                let name = lease.metadata.name.clone().unwrap_or_default();
-                let version = lease.metadata.resource_version.as_deref();
-                last_heartbeat.lock().entry(name).or_insert_with(Heartbeat::now).observe_lease(version);
-            }
-        });
-        let (queue, last_heartbeat, zones) = (queue.clone(), self.last_heartbeat.clone(), self.zones.clone());
-        self.nodes.on_change(move |change| {
-            let Some(node) = change.latest() else { return };
-            let key = ObjectKey::of(node.as_ref());
-            zones.lock().set(&key.name, change.new.as_deref());
-            let mut last_heartbeat = last_heartbeat.lock();
-            if change.new.is_none() {
-                last_heartbeat.remove(&key.name);
-            } else if ready_heartbeat(change.old.as_deref()) != ready_heartbeat(change.new.as_deref()) {
-                last_heartbeat.entry(key.name.clone()).or_insert_with(Heartbeat::now).observed_at =
-                    heartbeat_clock();
-            }
-            drop(last_heartbeat);
-            queue.add(key);
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.nodes.list().iter().map(|node| ObjectKey::of(node.as_ref())).collect()
-    }
-
     fn reset(&self) {
         // After a leader change, give every node a full grace period.
         let now = heartbeat_clock();
@@ -162,12 +139,7 @@ impl Controller for NodeLifecycleController {
         Plan { actions, requeue_after: Some(MONITOR_PERIOD) }
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         if let (Action::Get { .. }, Ok(response)) = (action, result)
             && let Some(heartbeat) = self.last_heartbeat.lock().get_mut(&key.name)
         {

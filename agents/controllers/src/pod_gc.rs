@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::util::lookup::BY_NODE;
 use crate::util::pod::{force_delete, is_finished, is_terminating, mark_disrupted, node_name};
 
@@ -34,20 +34,30 @@ const NODE_DELETION_DELAY: Duration = Duration::from_secs(1);
 /// The taint with which an administrator marks a node as shut down (non-graceful node shutdown).
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// The pod garbage collector.
-pub struct PodGcController {
+struct PodGcController {
     pods: Informer<Pod>,
     nodes: Informer<Node>,
     /// Missing nodes that still have pods, and when each was first found missing.
     missing: Mutex<BTreeMap<String, Timestamp>>,
 }
 
-impl PodGcController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> PodGcController {
-        PodGcController { pods: informers.of(), nodes: informers.of(), missing: Mutex::default() }
-    }
+/// Creates the pod garbage collector.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("pod-garbage-collector", informers);
+    let pods = builder.cache::<Pod>();
+    let nodes = builder.cache::<Node>();
+    builder.start_with_keys(|| vec![ObjectKey::default()]);
+    pods.add_index(&FINISHED);
+    pods.add_index(&TERMINATING);
+    builder.on_change(&nodes, move |change, queue| {
+        if change.new.is_none() {
+            queue.add_after(ObjectKey::default(), NODE_DELETION_DELAY);
+        }
+    });
+    builder.build(PodGcController { pods, nodes, missing: Mutex::default() })
+}
 
+impl PodGcController {
     /// Returns the pods that [`plan`] may delete, given the names of the existing `nodes`.
     fn candidates(&self, nodes: &BTreeSet<String>) -> Vec<Arc<Pod>> {
         let mut keys = BTreeSet::from_iter(self.pods.find_keys(&TERMINATING, IndexValue::MATCH));
@@ -67,29 +77,6 @@ impl PodGcController {
 }
 
 impl Controller for PodGcController {
-    fn name(&self) -> &'static str {
-        "pod-garbage-collector"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.pods), CacheRef::new(&self.nodes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        self.pods.add_index(&FINISHED);
-        self.pods.add_index(&TERMINATING);
-        let queue = queue.clone();
-        self.nodes.on_change(move |change| {
-            if change.new.is_none() {
-                queue.add_after(ObjectKey::default(), NODE_DELETION_DELAY);
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        vec![ObjectKey::default()]
-    }
-
     fn reset(&self) {
         self.missing.lock().clear();
     }

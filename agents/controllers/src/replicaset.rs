@@ -6,18 +6,19 @@ use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use client::ObjectKey;
 use client::k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus};
 use client::k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
-use client::{Informers, ObjectKey};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::framework::action::{Action, ActionError, Response};
+use crate::framework::action::{Action, ActionResult};
+use crate::framework::builder::Builder;
 use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{self, controller_of, is_controlled_by, selects};
-use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, Workloads};
 use crate::util::burst::Burst;
 use crate::util::pod::{self, BURST_REPLICAS, Failure, count_i32, next_available, positive};
 
@@ -85,11 +86,6 @@ impl ReplicaKind for ReplicationController {
 /// The reconciler for both kinds.
 pub struct Replicas<S>(PhantomData<fn() -> S>);
 
-/// The ReplicaSet controller.
-pub type ReplicaSetController = WorkloadController<Replicas<ReplicaSet>>;
-/// The ReplicationController controller.
-pub type ReplicationControllerController = WorkloadController<Replicas<ReplicationController>>;
-
 impl<S: ReplicaKind> Reconciler for Replicas<S> {
     type Owner = S;
     type Dependent = Pod;
@@ -97,7 +93,7 @@ impl<S: ReplicaKind> Reconciler for Replicas<S> {
     type State = Failure;
     const NAME: &'static str = S::CONTROLLER;
 
-    fn new(_: &Informers) -> Replicas<S> {
+    fn new(_: &mut Builder<'_>, _: &Workloads<S>) -> Replicas<S> {
         Replicas(PhantomData)
     }
 
@@ -116,7 +112,7 @@ impl<S: ReplicaKind> Reconciler for Replicas<S> {
         set: &S,
         state: &mut Option<Failure>,
         action: &Action,
-        result: Result<&Response, &ActionError>,
+        result: ActionResult<'_>,
     ) -> Option<Action> {
         let (event, failure) = pod::event(set, action, result)?;
         *state = failure;

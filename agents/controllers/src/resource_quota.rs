@@ -26,10 +26,10 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::framework::action::{Action, ActionError, Response};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{controller_key, keys_of};
+use crate::framework::action::{Action, ActionResult, Response};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Queue, Runnable};
+use crate::framework::controller_ref::controller_key;
 use crate::framework::key_state::KeyState;
 use crate::framework::resource_monitors::{Monitor, ResourceMonitors};
 use crate::util::pod::{is_finished, is_terminating};
@@ -43,8 +43,7 @@ const DEBOUNCE: Duration = Duration::from_secs(1);
 /// The delay between fetching counts and using them.
 const IMMEDIATELY: Duration = Duration::from_millis(1);
 
-/// The resource quota controller.
-pub struct ResourceQuotaController {
+struct ResourceQuotaController {
     quotas: Informer<ResourceQuota>,
     pods: Informer<Pod>,
     services: Informer<Service>,
@@ -57,44 +56,75 @@ pub struct ResourceQuotaController {
     counted: KeyState<BTreeMap<String, Option<i64>>>,
 }
 
-impl ResourceQuotaController {
-    /// Creates the controller. It counts objects in the caches of `monitors`.
-    pub fn new(informers: &Informers, monitors: Arc<ResourceMonitors>) -> ResourceQuotaController {
-        ResourceQuotaController {
-            quotas: informers.of(),
-            pods: informers.of(),
-            services: informers.of(),
-            claims: informers.of(),
-            resource_claims: informers.of(),
-            device_classes: informers.of(),
-            monitors,
-            lease_revision: AtomicU64::new(1),
-            counted: KeyState::default(),
+/// Creates the controller. It counts objects in the caches of `monitors`.
+pub fn controller(informers: &Informers, monitors: Arc<ResourceMonitors>) -> Runnable {
+    let mut builder = Builder::new("resourcequota-controller", informers).queue_name("resourcequota_primary");
+    // The API server corrects usage computed from a stale cache, so only this controller's own writes
+    // must be observed.
+    let quotas = builder.cache::<ResourceQuota>();
+    let pods = informers.of::<Pod>();
+    let services = informers.of::<Service>();
+    builder.start_with(&quotas, Informer::keys);
+    builder.on_change(&quotas, move |change, queue| {
+        let Some(quota) = change.latest() else { return };
+        // A status-only update is a charge by admission and is not urgent. A new or changed spec is,
+        // because admission rejects requests until the status has been computed.
+        let is_status_only = change.old.as_ref().is_some_and(|old| old.spec == quota.spec);
+        let delay = if is_status_only { DEBOUNCE } else { Duration::ZERO };
+        queue.add_after(ObjectKey::of(quota.as_ref()), delay);
+    });
+    watch_monitors(&monitors, quotas.clone(), builder.queue());
+    let cached_quotas = quotas.clone();
+    builder.on_change(&pods, move |change, queue| {
+        let Some(pod) = &change.new else { return };
+        let is_done = |pod: &Pod| is_finished(pod) || is_terminating(pod);
+        if is_done(pod) && !change.old.as_ref().is_some_and(|old| is_done(old)) {
+            enqueue_quotas(queue, &cached_quotas, pod.metadata.namespace.as_deref());
         }
-    }
+    });
+    let cached_quotas = quotas.clone();
+    builder.on_change(&services, move |change, queue| {
+        if let (Some(old), Some(new)) = (&change.old, &change.new)
+            && old.spec != new.spec
+        {
+            enqueue_quotas(queue, &cached_quotas, new.metadata.namespace.as_deref());
+        }
+    });
+    builder.build(ResourceQuotaController {
+        quotas,
+        pods,
+        services,
+        claims: informers.of(),
+        resource_claims: informers.of(),
+        device_classes: informers.of(),
+        monitors,
+        lease_revision: AtomicU64::new(1),
+        counted: KeyState::default(),
+    })
+}
 
+/// Enqueues a namespace's quotas when one of its objects is deleted, and all quotas when resources appear.
+fn watch_monitors(monitors: &ResourceMonitors, quotas: Informer<ResourceQuota>, queue: Queue) {
+    monitors.on_change(move |changes| {
+        for monitor in changes.started.iter().filter(|monitor| monitor.resource.is_namespaced) {
+            let (queue, quotas) = (queue.clone(), quotas.clone());
+            monitor.informer.on_change(move |old, new| {
+                if let (Some(deleted), None) = (old, new) {
+                    enqueue_quotas(&queue, &quotas, deleted.namespace.as_deref());
+                }
+            });
+        }
+        quotas.keys().into_iter().for_each(|key| queue.add_after(key, DEBOUNCE));
+    });
+}
+
+impl ResourceQuotaController {
     /// Counts objects in a monitor's cache. Returns `None` if the resource has no monitor or it has not synced.
     fn cached_count(&self, group_resource: &str, namespace: &str) -> Option<i64> {
         let Monitor { resource, informer } = self.monitors.get(group_resource)?;
         let is_synced = informer.synced_version() >= self.lease_revision.load(Ordering::Relaxed);
         (resource.is_namespaced && is_synced)
             .then(|| i64::try_from(informer.count_in(namespace)).unwrap_or(i64::MAX))
-    }
-
-    /// Enqueues a namespace's quotas when one of its objects is deleted, and all quotas when resources appear.
-    fn watch_monitors(&self, queue: &Queue) {
-        let (queue, quotas) = (queue.clone(), self.quotas.clone());
-        self.monitors.on_change(move |changes| {
-            for monitor in changes.started.iter().filter(|monitor| monitor.resource.is_namespaced) {
-                let (queue, quotas) = (queue.clone(), quotas.clone());
-                monitor.informer.on_change(move |old, new| {
-                    if let (Some(deleted), None) = (old, new) {
-                        enqueue_quotas(&queue, &quotas, deleted.namespace.as_deref());
-                    }
-                });
-            }
-            keys_of(&quotas).into_iter().for_each(|key| queue.add_after(key, DEBOUNCE));
-        });
     }
 }
 
@@ -111,53 +141,6 @@ fn enqueue_quotas(queue: &Queue, quotas: &Informer<ResourceQuota>, namespace: Op
 }
 
 impl Controller for ResourceQuotaController {
-    fn name(&self) -> &'static str {
-        "resourcequota-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "resourcequota_primary"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        // The API server corrects usage computed from a stale cache, so only this controller's own writes
-        // must be observed.
-        vec![CacheRef::new(&self.quotas)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let own = queue.clone();
-        self.quotas.on_change(move |change| {
-            let Some(quota) = change.latest() else { return };
-            // A status-only update is a charge by admission and is not urgent. A new or changed spec is,
-            // because admission rejects requests until the status has been computed.
-            let is_status_only = change.old.as_ref().is_some_and(|old| old.spec == quota.spec);
-            let delay = if is_status_only { DEBOUNCE } else { Duration::ZERO };
-            own.add_after(ObjectKey::of(quota.as_ref()), delay);
-        });
-        self.watch_monitors(queue);
-        let (own, quotas) = (queue.clone(), self.quotas.clone());
-        self.pods.on_change(move |change| {
-            let Some(pod) = &change.new else { return };
-            let is_done = |pod: &Pod| is_finished(pod) || is_terminating(pod);
-            if is_done(pod) && !change.old.as_ref().is_some_and(|old| is_done(old)) {
-                enqueue_quotas(&own, &quotas, pod.metadata.namespace.as_deref());
-            }
-        });
-        let (own, quotas) = (queue.clone(), self.quotas.clone());
-        self.services.on_change(move |change| {
-            if let (Some(old), Some(new)) = (&change.old, &change.new)
-                && old.spec != new.spec
-            {
-                enqueue_quotas(&own, &quotas, new.metadata.namespace.as_deref());
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.quotas)
-    }
-
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         let Some(quota) = self.quotas.get(key) else {
             self.counted.forget(key);
@@ -207,12 +190,7 @@ impl Controller for ResourceQuotaController {
         self.counted.clear();
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         if let Action::Count { resource, .. } = action {
             let mut counted = self.counted.get(key).unwrap_or_default();
             let count = match result {

@@ -4,66 +4,36 @@
 use std::collections::BTreeMap;
 
 use client::k8s_openapi::api::core::v1::{ConfigMap, Namespace};
-use client::{Informer, Informers, ObjectKey};
-use jiff::Timestamp;
+use client::{Informers, ObjectKey};
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::builder::Builder;
+use crate::framework::controller::Runnable;
 use crate::framework::expectations::CacheRef;
-use crate::service_account::{is_active, watch_namespaces};
+use crate::service_account::is_active;
 
-/// The controller that publishes the `kube-root-ca.crt` ConfigMap.
-pub struct RootCaController {
-    namespaces: Informer<Namespace>,
-    maps: Informer<ConfigMap>,
-    root_ca_pem: String,
+/// Creates a controller that publishes `root_ca_pem`.
+pub fn controller(informers: &Informers, root_ca_pem: String) -> Runnable {
+    let mut builder = Builder::new("root-ca-certificate-publisher-controller", informers)
+        .queue_name("root_ca_cert_publisher");
+    let maps = informers.selected::<ConfigMap>(&format!("metadata.name={ROOT_CA}"));
+    let namespaces = builder.primary::<Namespace>();
+    builder.add_cache(CacheRef::new(&maps));
+    builder.on_change(&maps, move |change, queue| {
+        if let Some(map) = change.latest() {
+            queue.add(ObjectKey::new("", map.metadata.namespace.clone().unwrap_or_default()));
+        }
+    });
+    builder.plan_with(move |key, _| {
+        let map = maps.get(&ObjectKey::new(&key.name, ROOT_CA));
+        plan_root_ca(namespaces.get(key).as_deref(), map.as_deref(), &root_ca_pem).into()
+    })
 }
 
 const ROOT_CA: &str = "kube-root-ca.crt";
 
 const ROOT_CA_KEY: &str = "ca.crt";
-
-impl RootCaController {
-    /// Creates a controller that publishes `root_ca_pem`.
-    pub fn new(informers: &Informers, root_ca_pem: String) -> RootCaController {
-        let maps = informers.selected(&format!("metadata.name={ROOT_CA}"));
-        RootCaController { namespaces: informers.of(), maps, root_ca_pem }
-    }
-}
-
-impl Controller for RootCaController {
-    fn name(&self) -> &'static str {
-        "root-ca-certificate-publisher-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "root_ca_cert_publisher"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.namespaces), CacheRef::new(&self.maps)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        watch_namespaces(&self.namespaces, queue);
-        let queue = queue.clone();
-        self.maps.on_change(move |change| {
-            if let Some(map) = change.latest() {
-                queue.add(ObjectKey::new("", map.metadata.namespace.clone().unwrap_or_default()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.namespaces.list().iter().map(|namespace| ObjectKey::of(namespace.as_ref())).collect()
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let map = self.maps.get(&ObjectKey::new(&key.name, ROOT_CA));
-        plan_root_ca(self.namespaces.get(key).as_deref(), map.as_deref(), &self.root_ca_pem).into()
-    }
-}
 
 /// Creates or repairs the ConfigMap in an active namespace.
 pub fn plan_root_ca(

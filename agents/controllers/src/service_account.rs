@@ -2,66 +2,30 @@
 //! counterpart is `pkg/controller/serviceaccount`.
 
 use client::k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
-use client::{Informer, Informers, ObjectKey};
-use jiff::Timestamp;
+use client::{Informers, ObjectKey};
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::Runnable;
 
-/// The ServiceAccount controller.
-pub struct ServiceAccountsController {
-    namespaces: Informer<Namespace>,
-    accounts: Informer<ServiceAccount>,
-}
-
-impl ServiceAccountsController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> ServiceAccountsController {
-        ServiceAccountsController { namespaces: informers.of(), accounts: informers.of() }
-    }
+/// Creates the ServiceAccount controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("serviceaccount-controller", informers);
+    let namespaces = builder.primary::<Namespace>();
+    let accounts = builder.cache::<ServiceAccount>();
+    builder.on_change(&accounts, move |change, queue| {
+        if let (None, Some(account)) = (&change.new, &change.old) {
+            queue.add(ObjectKey::new("", account.metadata.namespace.clone().unwrap_or_default()));
+        }
+    });
+    builder.plan_with(move |key, _| {
+        let account = accounts.get(&ObjectKey::new(&key.name, DEFAULT_ACCOUNT));
+        plan_account(namespaces.get(key).as_deref(), account.as_deref()).into()
+    })
 }
 
 const DEFAULT_ACCOUNT: &str = "default";
-
-impl Controller for ServiceAccountsController {
-    fn name(&self) -> &'static str {
-        "serviceaccount-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.namespaces), CacheRef::new(&self.accounts)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        watch_namespaces(&self.namespaces, queue);
-        let queue = queue.clone();
-        self.accounts.on_change(move |change| {
-            if let (None, Some(account)) = (&change.new, &change.old) {
-                queue.add(ObjectKey::new("", account.metadata.namespace.clone().unwrap_or_default()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.namespaces.list().iter().map(|namespace| ObjectKey::of(namespace.as_ref())).collect()
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let account = self.accounts.get(&ObjectKey::new(&key.name, DEFAULT_ACCOUNT));
-        plan_account(self.namespaces.get(key).as_deref(), account.as_deref()).into()
-    }
-}
-
-pub(crate) fn watch_namespaces(namespaces: &Informer<Namespace>, queue: &Queue) {
-    let queue = queue.clone();
-    namespaces.on_change(move |change| {
-        if let Some(namespace) = &change.new {
-            queue.add(ObjectKey::of(namespace.as_ref()));
-        }
-    });
-}
 
 pub(crate) fn is_active(namespace: &Namespace) -> bool {
     namespace.metadata.deletion_timestamp.is_none()

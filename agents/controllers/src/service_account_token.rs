@@ -11,58 +11,44 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::action::{Action, ActionResult, Response, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
 
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 /// The maximum token lifetime. Requesting it marks the token as a legacy Secret token.
 const TOKEN_SECONDS: i64 = 1 << 32;
 
-/// The ServiceAccount token controller.
-pub struct TokensController {
+struct TokensController {
     secrets: Informer<Secret>,
     accounts: Informer<ServiceAccount>,
     root_ca_pem: String,
 }
 
-impl TokensController {
-    /// Creates a controller that writes `root_ca_pem` to each Secret's `ca.crt`.
-    pub fn new(informers: &Informers, root_ca_pem: String) -> TokensController {
-        let secrets = informers.selected("type=kubernetes.io/service-account-token");
-        TokensController { secrets, accounts: informers.of(), root_ca_pem }
-    }
+/// Creates a controller that writes `root_ca_pem` to each Secret's `ca.crt`.
+pub fn controller(informers: &Informers, root_ca_pem: String) -> Runnable {
+    let mut builder = Builder::new("serviceaccount-token-controller", informers);
+    let secrets = informers.selected::<Secret>("type=kubernetes.io/service-account-token");
+    builder.add_cache(CacheRef::new(&secrets));
+    let accounts = builder.cache::<ServiceAccount>();
+    builder.start_with(&secrets, Informer::keys);
+    builder.enqueue_changed(&secrets);
+    let cached_secrets = secrets.clone();
+    builder.on_change(&accounts, move |change, queue| {
+        let (None, Some(deleted)) = (&change.new, &change.old) else { return };
+        let namespace = deleted.metadata.namespace.clone().unwrap_or_default();
+        for secret in cached_secrets.list_in(&namespace) {
+            if annotation(&secret, ACCOUNT_NAME) == deleted.metadata.name.as_deref() {
+                queue.add(ObjectKey::of(secret.as_ref()));
+            }
+        }
+    });
+    builder.build(TokensController { secrets, accounts, root_ca_pem })
 }
 
 impl Controller for TokensController {
-    fn name(&self) -> &'static str {
-        "serviceaccount-token-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.secrets), CacheRef::new(&self.accounts)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.secrets, queue);
-        let (queue, secrets) = (queue.clone(), self.secrets.clone());
-        self.accounts.on_change(move |change| {
-            let (None, Some(deleted)) = (&change.new, &change.old) else { return };
-            let namespace = deleted.metadata.namespace.clone().unwrap_or_default();
-            for secret in secrets.list_in(&namespace) {
-                if annotation(&secret, ACCOUNT_NAME) == deleted.metadata.name.as_deref() {
-                    queue.add(ObjectKey::of(secret.as_ref()));
-                }
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.secrets)
-    }
-
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(secret) = self.secrets.get(key) else { return Plan::default() };
         let name = annotation(&secret, ACCOUNT_NAME).unwrap_or_default();
@@ -71,12 +57,7 @@ impl Controller for TokensController {
     }
 
     /// Stores a newly issued token in the Secret.
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         let (Action::CreateNew { .. }, Ok(Response::Object(request))) = (action, result) else { return None };
         let token = request["status"]["token"].as_str()?;
         let secret = self.secrets.get(key)?;

@@ -5,19 +5,18 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::Informers;
 use client::k8s_openapi::api::core::v1::Service;
 use client::k8s_openapi::api::networking::v1::ServiceCIDR;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::ResourceExt;
-use client::{Informer, Informers, ObjectKey};
 use ipnet::Ipv4Net;
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::util::pod::seconds_between;
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
@@ -28,40 +27,15 @@ const DELETION_GRACE_SECONDS: i64 = 10;
 /// Deletions are rare, so they are polled instead of following every Service.
 const DELETION_RETRY: Duration = Duration::from_secs(5);
 
-/// The ServiceCIDR controller.
-pub struct ServiceCidrController {
-    cidrs: Informer<ServiceCIDR>,
-    services: Informer<Service>,
-}
-
-impl ServiceCidrController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> ServiceCidrController {
-        ServiceCidrController { cidrs: informers.of(), services: informers.of() }
-    }
-}
-
-impl Controller for ServiceCidrController {
-    fn name(&self) -> &'static str {
-        "service-cidr-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.cidrs), CacheRef::new(&self.services)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.cidrs, queue);
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.cidrs)
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        let Some(cidr) = self.cidrs.get(key) else { return Plan::default() };
-        plan(&cidr, &self.cidrs.list(), &self.services.list(), now)
-    }
+/// Creates the ServiceCIDR controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("service-cidr-controller", informers);
+    let cidrs = builder.primary::<ServiceCIDR>();
+    let services = builder.cache::<Service>();
+    builder.plan_with(move |key, now| {
+        let Some(cidr) = cidrs.get(key) else { return Plan::default() };
+        plan(&cidr, &cidrs.list(), &services.list(), now)
+    })
 }
 
 fn plan(cidr: &ServiceCIDR, all: &[Arc<ServiceCIDR>], services: &[Arc<Service>], now: Timestamp) -> Plan {

@@ -10,16 +10,15 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use client::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec};
-use client::{Informer, Informers, ObjectKey};
+use client::{Informer, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Plan, Queue};
+use crate::framework::action::{Action, ActionError, ActionResult, Response, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{self, controller_reference};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::enqueue_controller_on_change;
-use crate::framework::workload::{Reconciler, SyncInput, Workload, WorkloadController, Workloads};
+use crate::framework::workload::{Reconciler, SyncInput, Workload, Workloads};
 use crate::util::burst::Burst;
 use crate::util::history::{self, Current, REVISION_HASH, hash_of, template_of};
 use crate::util::int_or_percent::{Round, count};
@@ -36,9 +35,6 @@ pub struct StatefulSets {
     revisions: Informer<ControllerRevision>,
 }
 
-/// The StatefulSet controller.
-pub type StatefulSetController = WorkloadController<StatefulSets>;
-
 impl Workload for StatefulSet {
     fn may_adopt(&self, pod: &Pod) -> bool {
         ordinal_of(self, pod).is_some()
@@ -52,24 +48,19 @@ impl Reconciler for StatefulSets {
     type State = i32;
     const NAME: &'static str = "statefulset-controller";
 
-    fn new(informers: &Informers) -> StatefulSets {
-        StatefulSets { claims: informers.of(), revisions: informers.of() }
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.claims), CacheRef::new(&self.revisions)]
-    }
-
-    fn watch(&self, sets: &Workloads<StatefulSet>, queue: &Queue) {
-        enqueue_controller_on_change::<StatefulSet, _>(&self.revisions, queue);
-        let (queue, sets) = (queue.clone(), sets.clone());
-        self.claims.on_change(move |change| {
+    fn new(builder: &mut Builder<'_>, sets: &Workloads<StatefulSet>) -> StatefulSets {
+        let claims = builder.cache::<PersistentVolumeClaim>();
+        let revisions = builder.cache::<ControllerRevision>();
+        builder.enqueue_owner::<StatefulSet, _>(&revisions);
+        let sets = sets.clone();
+        builder.on_change(&claims, move |change, queue| {
             // A pending pod may need the deleted claim to be recreated.
             if let (None, Some(deleted)) = (&change.new, &change.old) {
                 let namespace = deleted.metadata.namespace.as_deref().unwrap_or_default();
                 sets.list_in(namespace).iter().for_each(|set| queue.add(ObjectKey::of(set.as_ref())));
             }
         });
+        StatefulSets { claims, revisions }
     }
 
     fn plan(&self, input: SyncInput<'_, StatefulSets>) -> Plan {
@@ -93,7 +84,7 @@ impl Reconciler for StatefulSets {
         set: &StatefulSet,
         state: &mut Option<i32>,
         action: &Action,
-        result: Result<&Response, &ActionError>,
+        result: ActionResult<'_>,
     ) -> Option<Action> {
         history::record_collision(state, action, result);
         let (verb, reason, failed, pod) = match action {
@@ -122,7 +113,7 @@ impl Reconciler for StatefulSets {
 }
 
 /// Returns the event for the result of creating a pod's claim.
-fn claim_event(set: &StatefulSet, claim: &Value, result: Result<&Response, &ActionError>) -> Option<Action> {
+fn claim_event(set: &StatefulSet, claim: &Value, result: ActionResult<'_>) -> Option<Action> {
     let claim = claim["metadata"]["name"].as_str().unwrap_or_default();
     let set_name = set.metadata.name.as_deref().unwrap_or_default();
     let ordinal = claim.rsplit('-').next().unwrap_or_default();

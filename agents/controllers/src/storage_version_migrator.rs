@@ -20,10 +20,10 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::action::{Action, ActionError, ActionResult, Response, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
 use crate::framework::resource_monitors::ResourceMonitors;
 
 /// The objects that are listed and rewritten at a time. A page of the largest objects is 75 MiB.
@@ -32,13 +32,23 @@ const PAGE_SIZE: usize = 50;
 const DISCOVERY_WAIT: SignedDuration = SignedDuration::from_mins(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The storage version migrator.
-pub struct StorageVersionMigrator {
+struct StorageVersionMigrator {
     migrations: Informer<StorageVersionMigration>,
     definitions: Informer<Metadata>,
     monitors: Arc<ResourceMonitors>,
     /// One for each running migration.
     passes: Mutex<BTreeMap<ObjectKey, Pass>>,
+}
+
+/// Creates the storage version migrator.
+pub fn controller(informers: &Informers, monitors: Arc<ResourceMonitors>) -> Runnable {
+    let mut builder = Builder::new("storage-version-migrator-controller", informers);
+    let definitions = informers.metadata::<CustomResourceDefinition>();
+    let migrations = builder.primary::<StorageVersionMigration>();
+    let cache =
+        CacheRef::dynamic("apiextensions.k8s.io", "customresourcedefinitions", definitions.to_dynamic());
+    builder.add_cache(cache);
+    builder.build(StorageVersionMigrator { migrations, definitions, monitors, passes: Mutex::default() })
 }
 
 /// What must stay the same for a pass to count.
@@ -75,35 +85,7 @@ enum Stage {
     Failed(String),
 }
 
-impl StorageVersionMigrator {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers, monitors: Arc<ResourceMonitors>) -> StorageVersionMigrator {
-        let definitions = informers.metadata::<CustomResourceDefinition>();
-        StorageVersionMigrator { migrations: informers.of(), definitions, monitors, passes: Mutex::default() }
-    }
-}
-
 impl Controller for StorageVersionMigrator {
-    fn name(&self) -> &'static str {
-        "storage-version-migrator-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        let definitions = self.definitions.to_dynamic();
-        vec![
-            CacheRef::new(&self.migrations),
-            CacheRef::dynamic("apiextensions.k8s.io", "customresourcedefinitions", definitions),
-        ]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.migrations, queue);
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.migrations)
-    }
-
     fn reset(&self) {
         self.passes.lock().clear();
     }
@@ -141,12 +123,7 @@ impl Controller for StorageVersionMigrator {
         pass.plan(&migration, &monitor.resource, now)
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         self.passes.lock().get_mut(key)?.record(action, result);
         None
     }
@@ -215,7 +192,7 @@ impl Pass {
         Plan { actions, requeue_after: Some(Duration::ZERO) }
     }
 
-    fn record(&mut self, action: &Action, result: Result<&Response, &ActionError>) {
+    fn record(&mut self, action: &Action, result: ActionResult<'_>) {
         match (action, result) {
             (Action::Read { .. }, Ok(Response::Object(found))) => match self.stage {
                 Stage::Listed => self.stage = Stage::DefinitionRead(found.clone()),

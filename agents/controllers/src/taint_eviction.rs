@@ -13,13 +13,12 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 
 use crate::framework::action::Action;
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, mark_disrupted, node_name};
 
-/// The taint eviction controller. Keys identify nodes.
-pub struct TaintEvictionController {
+struct TaintEvictionController {
     nodes: Informer<Node>,
     pods: Informer<Pod>,
     /// Each node's taints, with a missing `timeAdded` set to when the taint was first observed. A leader
@@ -27,11 +26,29 @@ pub struct TaintEvictionController {
     seen: Mutex<BTreeMap<ObjectKey, Vec<Taint>>>,
 }
 
-impl TaintEvictionController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> TaintEvictionController {
-        TaintEvictionController { nodes: informers.of(), pods: informers.of(), seen: Mutex::default() }
-    }
+/// Creates the taint eviction controller. Keys identify nodes.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("taint-eviction-controller", informers).queue_name("noexec_taint_pod");
+    let nodes = builder.cache::<Node>();
+    let pods = builder.cache::<Pod>();
+    builder.start_with(&nodes, |nodes| lookup::keys_where(nodes, |node| !no_execute(node).is_empty()));
+    builder.on_change(&nodes, move |change, queue| {
+        // Also enqueue when the last taint is removed, to clear its first-observed time.
+        let tainted = [&change.old, &change.new].into_iter().flatten().find(|n| !no_execute(n).is_empty());
+        if let Some(node) = tainted {
+            queue.add(ObjectKey::of(node.as_ref()));
+        }
+    });
+    let cached_nodes = nodes.clone();
+    builder.on_change(&pods, move |change, queue| {
+        let Some(pod) = &change.new else { return };
+        let key = ObjectKey::new("", node_name(pod));
+        let moved = change.old.as_ref().is_none_or(|old| node_name(old) != key.name);
+        if moved && cached_nodes.get(&key).is_some_and(|node| !no_execute(&node).is_empty()) {
+            queue.add(key);
+        }
+    });
+    builder.build(TaintEvictionController { nodes, pods, seen: Mutex::default() })
 }
 
 /// Returns the node's `NoExecute` taints, filling in a missing `timeAdded` from `seen` or with `now`.
@@ -51,44 +68,6 @@ fn no_execute(node: &Node) -> Vec<&Taint> {
 }
 
 impl Controller for TaintEvictionController {
-    fn name(&self) -> &'static str {
-        "taint-eviction-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "noexec_taint_pod"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.nodes), CacheRef::new(&self.pods)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let own = queue.clone();
-        self.nodes.on_change(move |change| {
-            // Also enqueue when the last taint is removed, to clear its first-observed time.
-            let tainted =
-                [&change.old, &change.new].into_iter().flatten().find(|n| !no_execute(n).is_empty());
-            if let Some(node) = tainted {
-                own.add(ObjectKey::of(node.as_ref()));
-            }
-        });
-        let (queue, nodes) = (queue.clone(), self.nodes.clone());
-        self.pods.on_change(move |change| {
-            let Some(pod) = &change.new else { return };
-            let key = ObjectKey::new("", node_name(pod));
-            let moved = change.old.as_ref().is_none_or(|old| node_name(old) != key.name);
-            if moved && nodes.get(&key).is_some_and(|node| !no_execute(&node).is_empty()) {
-                queue.add(key);
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        let nodes = self.nodes.list();
-        nodes.iter().filter(|node| !no_execute(node).is_empty()).map(|n| ObjectKey::of(n.as_ref())).collect()
-    }
-
     fn reset(&self) {
         self.seen.lock().clear();
     }

@@ -9,13 +9,10 @@ use client::{HeldLease, Informers, QueueGroup};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::framework::controller::Controller;
 use crate::framework::resource_monitors::ResourceMonitors;
 use crate::framework::runner::run;
-use crate::garbage_collector::GarbageCollector;
-use crate::namespace::NamespaceController;
-use crate::node_lifecycle::{GRACE, NodeLifecycleController};
-use crate::resource_quota::ResourceQuotaController;
+use crate::node_lifecycle::GRACE;
+use crate::{garbage_collector, namespace, node_lifecycle, resource_quota};
 use fake_api_server::{FakeApiServer, Kind};
 
 const NAMESPACE: Kind = ("", "Namespace");
@@ -46,11 +43,11 @@ async fn start(kinds: &[Kind], revision: u64) -> (FakeApiServer, watch::Sender<O
     let client = server.client();
     let informers = Arc::new(Informers::new(client.clone()));
     let monitors = Arc::new(ResourceMonitors::new(informers.clone()));
-    let controllers: Vec<Arc<dyn Controller>> = vec![
-        Arc::new(NamespaceController::new(&informers)),
-        Arc::new(ResourceQuotaController::new(&informers, monitors.clone())),
-        Arc::new(NodeLifecycleController::new(&informers, GRACE)),
-        Arc::new(GarbageCollector::new(monitors)),
+    let controllers = vec![
+        namespace::controller(&informers),
+        resource_quota::controller(&informers, monitors.clone()),
+        node_lifecycle::controller(&informers, GRACE),
+        garbage_collector::controller(&informers, monitors),
     ];
     let (sender, lease) = watch::channel(Some(HeldLease { term: 1, since_resource_version: revision }));
     tokio::spawn(run(controllers, QueueGroup::default(), Arc::new(move |_| client.clone()), lease));

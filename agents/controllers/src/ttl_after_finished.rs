@@ -3,52 +3,21 @@
 
 use std::time::Duration;
 
+use client::Informers;
 use client::k8s_openapi::api::batch::v1::Job;
-use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 
 use crate::framework::action::Action;
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::job::outcome::finished_at;
 
-/// The TTL-after-finished controller.
-pub struct TtlAfterFinishedController {
-    jobs: Informer<Job>,
-}
-
-impl TtlAfterFinishedController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> TtlAfterFinishedController {
-        TtlAfterFinishedController { jobs: informers.of() }
-    }
-}
-
-impl Controller for TtlAfterFinishedController {
-    fn name(&self) -> &'static str {
-        "ttl-after-finished-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "ttl_jobs_to_delete"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.jobs)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.jobs, queue);
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.jobs)
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        self.jobs.get(key).map(|job| plan(&job, now)).unwrap_or_default()
-    }
+/// Creates the TTL-after-finished controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder =
+        Builder::new("ttl-after-finished-controller", informers).queue_name("ttl_jobs_to_delete");
+    let jobs = builder.primary::<Job>();
+    builder.plan_with(move |key, now| jobs.get(key).map(|job| plan(&job, now)).unwrap_or_default())
 }
 
 /// Deletes the Job if its TTL has expired, and otherwise requeues it for the expiry.

@@ -10,19 +10,16 @@ use clap::{Args, ValueEnum};
 use client::{HeldLease, Informers, QueueGroup};
 use cluster::networking::NODE_CIDR_PREFIX;
 use cluster::pki::x509::CertificateAuthority;
-use controllers::certificates::CertificateController;
 use controllers::framework::resource_monitors::ResourceMonitors;
-use controllers::garbage_collector::GarbageCollector;
-use controllers::namespace::NamespaceController;
-use controllers::volumes::protection::{AttributesClassProtection, ClaimProtection, VolumeProtection};
-use controllers::{Controller, ControllersConfig, FencedClient};
+use controllers::volumes::protection;
+use controllers::{ControllersConfig, FencedClient, Runnable, certificates, garbage_collector, namespace};
 use master::{CsrSigner, Loopback};
 use scheduler::SchedulerConfig;
 use store_api::StoreHandle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::hollow_nodes::{self, HollowKubelet};
+use crate::hollow_nodes;
 use crate::memory_store::MEMBER;
 
 /// Neither hollow nodes nor those that a test creates send heartbeats. They keep the conditions that they are given.
@@ -86,7 +83,7 @@ impl AgentArgs {
 
         let mut selected = select(self.controllers(), &informers, cluster);
         if self.nodes > 0 {
-            selected.push(Arc::new(HollowKubelet::new(&informers, self.nodes)));
+            selected.push(hollow_nodes::controller(&informers, self.nodes));
         }
         if !selected.is_empty() {
             tasks.spawn(controllers::run(selected, queues.clone(), fenced(server, manager), lease.clone()));
@@ -99,16 +96,16 @@ impl AgentArgs {
     }
 }
 
-fn select(set: ControllerSet, informers: &Arc<Informers>, cluster: Cluster) -> Vec<Arc<dyn Controller>> {
+fn select(set: ControllerSet, informers: &Arc<Informers>, cluster: Cluster) -> Vec<Runnable> {
     match set {
         ControllerSet::None => Vec::new(),
         ControllerSet::Gc => vec![
-            Arc::new(GarbageCollector::new(Arc::new(ResourceMonitors::new(informers.clone())))),
-            Arc::new(NamespaceController::new(informers)),
+            garbage_collector::controller(informers, Arc::new(ResourceMonitors::new(informers.clone()))),
+            namespace::controller(informers),
             // Admission gives claims and volumes a finalizer, which would keep them and their namespace.
-            Arc::new(ClaimProtection::new(informers)),
-            Arc::new(VolumeProtection::new(informers)),
-            Arc::new(AttributesClassProtection::new(informers)),
+            protection::claim_controller(informers),
+            protection::volume_controller(informers),
+            protection::attributes_class_controller(informers),
         ],
         ControllerSet::All => {
             let config = ControllersConfig {
@@ -121,11 +118,7 @@ fn select(set: ControllerSet, informers: &Arc<Informers>, cluster: Cluster) -> V
                 has_scheduler: true,
             };
             let mut all = controllers::all(informers, config);
-            all.push(Arc::new(CertificateController::new(
-                informers,
-                Arc::new(CsrSigner(cluster.signer)),
-                Vec::new,
-            )));
+            all.push(certificates::controller(informers, Arc::new(CsrSigner(cluster.signer)), Vec::new));
             all
         }
     }

@@ -7,13 +7,12 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Result, ensure};
+use client::Informers;
 use client::k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::{Informer, Informers, ObjectKey};
+use controllers::Runnable;
 use controllers::framework::action::{Action, Target};
-use controllers::framework::controller::{Controller, Plan, Queue};
-use controllers::framework::expectations::CacheRef;
-use controllers::framework::handlers::{enqueue_on_change, keys_of};
+use controllers::framework::builder::Builder;
 use http::Method;
 use jiff::Timestamp;
 use master::Loopback;
@@ -65,19 +64,23 @@ pub(crate) async fn register(api: &Loopback, count: u16) -> Result<()> {
     Ok(())
 }
 
-/// Acts as the kubelet of all hollow nodes.
-pub(crate) struct HollowKubelet {
-    pods: Informer<Pod>,
+struct HollowKubelet {
     nodes: BTreeMap<String, Ipv4Addr>,
     /// It survives a rollback, so a restored pod never shares its address with a later one.
     next_address: AtomicU32,
 }
 
-impl HollowKubelet {
-    pub(crate) fn new(informers: &Informers, count: u16) -> HollowKubelet {
-        HollowKubelet { pods: informers.of(), nodes: nodes(count), next_address: AtomicU32::new(1) }
-    }
+/// Creates the controller that acts as the kubelet of all hollow nodes.
+pub(crate) fn controller(informers: &Informers, count: u16) -> Runnable {
+    let mut builder = Builder::new("hollow-kubelet", informers);
+    let pods = builder.primary::<Pod>();
+    let kubelet = HollowKubelet { nodes: nodes(count), next_address: AtomicU32::new(1) };
+    builder.plan_with(move |key, now| {
+        Vec::from_iter(pods.get(key).and_then(|pod| kubelet.next_action(&pod, &Time(now)))).into()
+    })
+}
 
+impl HollowKubelet {
     fn allocate_address(&self) -> Ipv4Addr {
         let offset = self.next_address.fetch_add(1, Ordering::Relaxed) & (u32::MAX >> POD_PREFIX);
         Ipv4Addr::from_bits(POD_NETWORK.to_bits() + offset)
@@ -106,28 +109,6 @@ impl HollowKubelet {
             }
         };
         Some(report(pod, status, now))
-    }
-}
-
-impl Controller for HollowKubelet {
-    fn name(&self) -> &'static str {
-        "hollow-kubelet"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.pods)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.pods, queue);
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.pods)
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        Vec::from_iter(self.pods.get(key).and_then(|pod| self.next_action(&pod, &Time(now)))).into()
     }
 }
 

@@ -14,49 +14,26 @@ use serde_json::json;
 
 use super::provider::Provider;
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 
 /// Interval at which the provider is asked about a node that is not ready or not routed.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 
-pub(super) struct NodeController {
-    nodes: Informer<Node>,
-    provider: Arc<dyn Provider>,
-}
-
-impl NodeController {
-    pub(super) fn new(informers: &Informers, provider: Arc<dyn Provider>) -> NodeController {
-        NodeController { nodes: informers.of(), provider }
-    }
-}
-
-impl Controller for NodeController {
-    fn name(&self) -> &'static str {
-        "cloud-node-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.nodes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let (queue, name) = (queue.clone(), self.provider.name());
-        self.nodes.on_change(move |change| {
-            if let Some(node) = change.new.as_deref().filter(|node| is_managed(node, name)) {
-                queue.add(ObjectKey::of(node));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.nodes.list().iter().map(|node| ObjectKey::of(node.as_ref())).collect()
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        self.nodes.get(key).map(|node| plan(&node, self.provider.as_ref(), now)).unwrap_or_default()
-    }
+pub(super) fn controller(informers: &Informers, provider: Arc<dyn Provider>) -> Runnable {
+    let mut builder = Builder::new("cloud-node-controller", informers);
+    let nodes = builder.cache::<Node>();
+    builder.start_with(&nodes, Informer::keys);
+    let name = provider.name();
+    builder.on_change(&nodes, move |change, queue| {
+        if let Some(node) = change.new.as_deref().filter(|node| is_managed(node, name)) {
+            queue.add(ObjectKey::of(node));
+        }
+    });
+    builder.plan_with(move |key, now| {
+        nodes.get(key).map(|node| plan(&node, provider.as_ref(), now)).unwrap_or_default()
+    })
 }
 
 fn is_uninitialized(node: &Node) -> bool {

@@ -15,57 +15,44 @@ use serde_json::json;
 
 use super::provider::{LoadBalancers, Outcome};
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// Interval at which a pending Service is tried again, since another one may have freed what it needs.
 const PENDING_RETRY: Duration = Duration::from_secs(5);
 
-pub(super) struct ServiceController {
+struct ServiceController {
     services: Informer<Service>,
     balancers: Option<Arc<dyn LoadBalancers>>,
 }
 
-impl ServiceController {
-    pub(super) fn new(informers: &Informers, balancers: Option<Arc<dyn LoadBalancers>>) -> ServiceController {
-        ServiceController { services: informers.of(), balancers }
+pub(super) fn controller(informers: &Informers, balancers: Option<Arc<dyn LoadBalancers>>) -> Runnable {
+    let mut builder = Builder::new("service-controller", informers);
+    let services = builder.cache::<Service>();
+    builder.start_with(&services, |services| {
+        relevant(services).iter().map(|service| ObjectKey::of(service.as_ref())).collect()
+    });
+    builder.on_change(&services, move |change, queue| {
+        if let Some(service) = change.old.iter().chain(&change.new).find(|service| is_relevant(service)) {
+            queue.add(ObjectKey::of(service.as_ref()));
+        }
+    });
+    if let Some(balancers) = &balancers {
+        balancers.caches().into_iter().for_each(|cache| builder.add_cache(cache));
+        let (queue, services) = (builder.queue(), services.clone());
+        balancers.watch(Arc::new(move |key| {
+            let affected =
+                key.map_or_else(|| relevant(&services), |key| services.get(&key).into_iter().collect());
+            for service in affected.iter().filter(|service| is_relevant(service)) {
+                queue.add(ObjectKey::of(service.as_ref()));
+            }
+        }));
     }
+    builder.build(ServiceController { services, balancers })
 }
 
 impl Controller for ServiceController {
-    fn name(&self) -> &'static str {
-        "service-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        let others = self.balancers.iter().flat_map(|balancers| balancers.caches());
-        [CacheRef::new(&self.services)].into_iter().chain(others).collect()
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let changed = queue.clone();
-        self.services.on_change(move |change| {
-            if let Some(service) = change.old.iter().chain(&change.new).find(|service| is_relevant(service)) {
-                changed.add(ObjectKey::of(service.as_ref()));
-            }
-        });
-        let (queue, services) = (queue.clone(), self.services.clone());
-        if let Some(balancers) = &self.balancers {
-            balancers.watch(Arc::new(move |key| {
-                let affected =
-                    key.map_or_else(|| relevant(&services), |key| services.get(&key).into_iter().collect());
-                for service in affected.iter().filter(|service| is_relevant(service)) {
-                    queue.add(ObjectKey::of(service.as_ref()));
-                }
-            }));
-        }
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        relevant(&self.services).iter().map(|service| ObjectKey::of(service.as_ref())).collect()
-    }
-
     fn reset(&self) {
         if let Some(balancers) = &self.balancers {
             balancers.reset(&relevant(&self.services));

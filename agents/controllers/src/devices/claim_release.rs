@@ -15,54 +15,36 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::claims_held_by;
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::action::{Action, ActionResult, Response, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::framework::controller_ref::controller_name;
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
 use crate::util::pod::{is_finished, is_terminating, node_name};
 
-/// The controller. Keys identify claims.
-pub struct ClaimReleaseController {
+struct ClaimReleaseController {
     claims: Informer<ResourceClaim>,
     pods: Informer<Pod>,
 }
 
-impl ClaimReleaseController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> ClaimReleaseController {
-        ClaimReleaseController { claims: informers.of(), pods: informers.of() }
-    }
+/// Creates the controller. Keys identify claims.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("resource_claim_release", informers);
+    let claims = builder.primary::<ResourceClaim>();
+    let pods = builder.cache::<Pod>();
+    let cached_claims = claims.clone();
+    builder.on_change(&pods, move |change, queue| {
+        for pod in change.old.iter().chain(&change.new) {
+            if change.new.as_ref().is_none_or(|new| is_done(new) || new.metadata.uid != pod.metadata.uid) {
+                claims_held_by(&cached_claims, pod)
+                    .iter()
+                    .for_each(|claim| queue.add(ObjectKey::of(claim.as_ref())));
+            }
+        }
+    });
+    builder.build(ClaimReleaseController { claims, pods })
 }
 
 impl Controller for ClaimReleaseController {
-    fn name(&self) -> &'static str {
-        "resource_claim_release"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.claims), CacheRef::new(&self.pods)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.claims, queue);
-        let (claims, queue) = (self.claims.clone(), queue.clone());
-        self.pods.on_change(move |change| {
-            for pod in change.old.iter().chain(&change.new) {
-                if change.new.as_ref().is_none_or(|new| is_done(new) || new.metadata.uid != pod.metadata.uid)
-                {
-                    claims_held_by(&claims, pod)
-                        .iter()
-                        .for_each(|claim| queue.add(ObjectKey::of(claim.as_ref())));
-                }
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.claims)
-    }
-
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(claim) = self.claims.get(key) else { return Plan::default() };
         plan(&claim, &|name| self.pods.get(&ObjectKey::new(&key.namespace, name))).into()
@@ -70,12 +52,7 @@ impl Controller for ClaimReleaseController {
 
     /// Removes the finalizer after a deallocation. A later sync could not tell the claim from one that the scheduler
     /// is about to allocate.
-    fn on_result(
-        &self,
-        _: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, _: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         let (Action::Patch { subresource: "status", .. }, Ok(Response::Object(written))) = (action, result)
         else {
             return None;

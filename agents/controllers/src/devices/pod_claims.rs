@@ -16,10 +16,9 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::claims_held_by;
-use crate::framework::action::{Action, ActionError, Response, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::enqueue_controller_on_change;
+use crate::framework::action::{Action, ActionError, ActionResult, Target};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::util::pod::{is_active, node_name};
 
 /// The annotation that names the entry of `spec.resourceClaims` for which a claim was generated.
@@ -42,59 +41,40 @@ const BY_SOURCE: Index<Pod> = Index {
     },
 };
 
-/// The controller. Keys identify pods.
-pub struct PodClaimsController {
+struct PodClaimsController {
     pods: Informer<Pod>,
     claims: Informer<ResourceClaim>,
     templates: Informer<ResourceClaimTemplate>,
 }
 
-impl PodClaimsController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> PodClaimsController {
-        PodClaimsController { pods: informers.of(), claims: informers.of(), templates: informers.of() }
-    }
+/// Creates the controller. Keys identify pods.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("resource_claim", informers);
+    let pods = builder.cache::<Pod>();
+    let claims = builder.cache::<ResourceClaim>();
+    let templates = builder.cache::<ResourceClaimTemplate>();
+    builder.start_with(&pods, |pods| pods.find_keys(&BY_SOURCE, IndexValue::of("")));
+    pods.add_index(&BY_SOURCE);
+    builder.enqueue_owner::<Pod, _>(&claims);
+    enqueue_users(&builder, pods.clone(), &claims);
+    enqueue_users(&builder, pods.clone(), &templates);
+    builder.enqueue_if(&pods, |pod| !entries(pod).is_empty());
+    builder.build(PodClaimsController { pods, claims, templates })
+}
 
-    /// Enqueues the pods whose spec names a claim or a template that has changed.
-    fn enqueue_users<K: Kind>(&self, sources: &Informer<K>, queue: &Queue) {
-        let (pods, queue) = (self.pods.clone(), queue.clone());
-        sources.on_change(move |change| {
-            let Some(ObjectKey { namespace, name }) = change.new.as_deref().map(ObjectKey::of) else {
-                return;
-            };
-            for pod in pods.find(&BY_SOURCE, Some(&namespace), &[IndexValue::of(name)]) {
-                queue.add(ObjectKey::of(pod.as_ref()));
-            }
-        });
-    }
+/// Enqueues the pods whose spec names a claim or a template that has changed.
+fn enqueue_users<K: Kind>(builder: &Builder<'_>, pods: Informer<Pod>, sources: &Informer<K>) {
+    builder.on_change(sources, move |change, queue| {
+        let Some(ObjectKey { namespace, name }) = change.new.as_deref().map(ObjectKey::of) else {
+            return;
+        };
+        for pod in pods.find(&BY_SOURCE, Some(&namespace), &[IndexValue::of(name)]) {
+            queue.add(ObjectKey::of(pod.as_ref()));
+        }
+    });
 }
 
 impl Controller for PodClaimsController {
-    fn name(&self) -> &'static str {
-        "resource_claim"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.pods), CacheRef::new(&self.claims), CacheRef::new(&self.templates)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        self.pods.add_index(&BY_SOURCE);
-        enqueue_controller_on_change::<Pod, _>(&self.claims, queue);
-        self.enqueue_users(&self.claims, queue);
-        self.enqueue_users(&self.templates, queue);
-        let queue = queue.clone();
-        self.pods.on_change(move |change| {
-            if let Some(pod) = change.new.as_deref().filter(|pod| !entries(pod).is_empty()) {
-                queue.add(ObjectKey::of(pod));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.pods.find_keys(&BY_SOURCE, IndexValue::of(""))
-    }
-
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(pod) = self.pods.get(key).filter(|pod| is_active(pod)) else { return Plan::default() };
         let sibling = |name: &str| ObjectKey::new(&key.namespace, name);
@@ -107,12 +87,7 @@ impl Controller for PodClaimsController {
         actions.into()
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         let (Action::CreateNew { .. }, Err(ActionError::Failed { message, .. })) = (action, result) else {
             return None;
         };

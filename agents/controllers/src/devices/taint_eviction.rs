@@ -21,9 +21,8 @@ use serde_json::json;
 
 use super::claims_held_by;
 use crate::framework::action::Action;
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Queue, Runnable};
 use crate::util::pod::{is_active, mark_disrupted, node_name};
 
 const NO_EXECUTE: &str = "NoExecute";
@@ -31,25 +30,46 @@ const IN_PROGRESS: &str = "EvictionInProgress";
 /// The interval at which the pods of a rule are counted, as upstream.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The controller. Keys with a namespace identify claims, and the others rules.
-pub struct DeviceTaintEvictionController {
+struct DeviceTaintEvictionController {
     claims: Informer<ResourceClaim>,
     rules: Informer<DeviceTaintRule>,
     slices: Informer<ResourceSlice>,
     pods: Informer<Pod>,
 }
 
-impl DeviceTaintEvictionController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> DeviceTaintEvictionController {
-        DeviceTaintEvictionController {
-            claims: informers.of(),
-            rules: informers.of(),
-            slices: informers.of(),
-            pods: informers.of(),
+/// Creates the controller. Keys with a namespace identify claims, and the others rules.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("device-taint-eviction-controller", informers);
+    let claims = builder.primary::<ResourceClaim>();
+    let rules = builder.primary::<DeviceTaintRule>();
+    let slices = builder.cache::<ResourceSlice>();
+    let pods = builder.cache::<Pod>();
+    let cached_claims = claims.clone();
+    builder.on_change(&rules, move |change, queue| {
+        if let Some(rule) = change.new.as_ref().filter(|rule| rule.spec.taint.effect == NO_EXECUTE) {
+            enqueue_with_device(&cached_claims, queue, &|result| rule_selects(rule, device_id(result)));
         }
-    }
+    });
+    let cached_claims = claims.clone();
+    builder.on_change(&slices, move |change, queue| {
+        let Some(slice) = &change.new else { return };
+        if slice.spec.devices.iter().flatten().any(|device| device.taints.is_some()) {
+            enqueue_with_device(&cached_claims, queue, &|result| result.pool == slice.spec.pool.name);
+        }
+    });
+    let cached_claims = claims.clone();
+    builder.on_change(&pods, move |change, queue| {
+        let Some(pod) = &change.new else { return };
+        if change.old.as_ref().is_none_or(|old| node_name(old) != node_name(pod)) {
+            claims_held_by(&cached_claims, pod)
+                .iter()
+                .for_each(|claim| queue.add(ObjectKey::of(claim.as_ref())));
+        }
+    });
+    builder.build(DeviceTaintEvictionController { claims, rules, slices, pods })
+}
 
+impl DeviceTaintEvictionController {
     /// Returns the `NoExecute` taints of a device that is used on `node`, from its driver and from rules.
     fn taints(&self, result: &DeviceRequestAllocationResult, node: &str) -> Vec<DeviceTaint> {
         let index = Index {
@@ -143,48 +163,6 @@ impl DeviceTaintEvictionController {
 }
 
 impl Controller for DeviceTaintEvictionController {
-    fn name(&self) -> &'static str {
-        "device-taint-eviction-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![
-            CacheRef::new(&self.claims),
-            CacheRef::new(&self.rules),
-            CacheRef::new(&self.slices),
-            CacheRef::new(&self.pods),
-        ]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.claims, queue);
-        enqueue_on_change(&self.rules, queue);
-        let (claims, own) = (self.claims.clone(), queue.clone());
-        self.rules.on_change(move |change| {
-            if let Some(rule) = change.new.as_ref().filter(|rule| rule.spec.taint.effect == NO_EXECUTE) {
-                enqueue_with_device(&claims, &own, &|result| rule_selects(rule, device_id(result)));
-            }
-        });
-        let (claims, own) = (self.claims.clone(), queue.clone());
-        self.slices.on_change(move |change| {
-            let Some(slice) = &change.new else { return };
-            if slice.spec.devices.iter().flatten().any(|device| device.taints.is_some()) {
-                enqueue_with_device(&claims, &own, &|result| result.pool == slice.spec.pool.name);
-            }
-        });
-        let (claims, own) = (self.claims.clone(), queue.clone());
-        self.pods.on_change(move |change| {
-            let Some(pod) = &change.new else { return };
-            if change.old.as_ref().is_none_or(|old| node_name(old) != node_name(pod)) {
-                claims_held_by(&claims, pod).iter().for_each(|claim| own.add(ObjectKey::of(claim.as_ref())));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        [keys_of(&self.claims), keys_of(&self.rules)].concat()
-    }
-
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         match (self.claims.get(key), self.rules.get(key)) {
             (Some(claim), _) => self.plan_eviction(&claim, now),

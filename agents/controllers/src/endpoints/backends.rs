@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
 use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use client::{Change, Informer, ObjectKey};
 
-use crate::framework::controller::Queue;
+use crate::framework::builder::Builder;
 use crate::util::lookup;
 use crate::util::pod::is_finished;
 
@@ -124,16 +124,9 @@ pub fn hostname(service: &Service, pod: &Pod) -> Option<String> {
     spec.hostname.clone().filter(|hostname| is_member && !hostname.is_empty())
 }
 
-/// Enqueues a Service when it or one of its pods changes.
-pub(super) fn watch(services: &Informer<Service>, pods: &Informer<Pod>, queue: &Queue) {
-    let own = queue.clone();
-    services.on_change(move |change| {
-        if let Some(service) = change.latest() {
-            own.add(ObjectKey::of(service.as_ref()));
-        }
-    });
-    let (queue, services) = (queue.clone(), services.clone());
-    pods.on_change(move |change: &Change<Pod>| {
+/// Enqueues the Services that select a pod, when a change to the pod affects endpoints.
+pub(super) fn watch_pods(builder: &Builder<'_>, services: Informer<Service>, pods: &Informer<Pod>) {
+    builder.on_change(pods, move |change, queue| {
         let Some(pod) = change.latest().filter(|_| affects_endpoints(change)) else { return };
         for service in services.list_in(pod.metadata.namespace.as_deref().unwrap_or_default()) {
             let affected = [&change.old, &change.new]

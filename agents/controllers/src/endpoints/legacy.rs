@@ -4,18 +4,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use client::Informers;
 use client::k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
 };
-use client::{Informer, Informers, ObjectKey};
-use jiff::Timestamp;
 use serde_json::json;
 
 use super::backends::{self, Port};
 use super::slices::HEADLESS;
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
+use crate::framework::builder::Builder;
+use crate::framework::controller::Runnable;
 use crate::util::pod::{is_ready, is_terminating, node_name};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -24,54 +23,21 @@ const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// The maximum number of addresses in one Endpoints object.
 const ADDRESSES_MAX: usize = 1000;
 
-/// The Endpoints controller.
-pub struct EndpointsController {
-    services: Informer<Service>,
-    pods: Informer<Pod>,
-    endpoints: Informer<Endpoints>,
-}
-
-impl EndpointsController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> EndpointsController {
-        EndpointsController { services: informers.of(), pods: informers.of(), endpoints: informers.of() }
-    }
-}
-
-impl Controller for EndpointsController {
-    fn name(&self) -> &'static str {
-        "endpoint-controller"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.services), CacheRef::new(&self.pods), CacheRef::new(&self.endpoints)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        backends::watch(&self.services, &self.pods, queue);
-        let queue = queue.clone();
-        self.endpoints.on_change(move |change| {
-            if let Some(endpoints) = change.latest() {
-                queue.add(ObjectKey::of(endpoints.as_ref()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        let services = self.services.list();
-        let endpoints = self.endpoints.list();
-        let own = services.iter().map(|service| ObjectKey::of(service.as_ref()));
-        own.chain(endpoints.iter().map(|endpoints| ObjectKey::of(endpoints.as_ref()))).collect()
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let existing = self.endpoints.get(key);
-        let Some(service) = self.services.get(key) else {
+/// Creates the Endpoints controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("endpoint-controller", informers);
+    let services = builder.primary::<Service>();
+    let pods = builder.cache::<Pod>();
+    let endpoints = builder.primary::<Endpoints>();
+    backends::watch_pods(&builder, services.clone(), &pods);
+    builder.plan_with(move |key, _| {
+        let existing = endpoints.get(key);
+        let Some(service) = services.get(key) else {
             return delete_leftover(existing.as_deref()).into_iter().collect::<Vec<_>>().into();
         };
-        let pods = backends::selected(&service, &backends::candidates(&service, &self.pods));
+        let pods = backends::selected(&service, &backends::candidates(&service, &pods));
         plan(&service, &pods, existing.as_deref()).into_iter().collect::<Vec<_>>().into()
-    }
+    })
 }
 
 /// Deletes the Endpoints of a deleted Service if this controller manages them.

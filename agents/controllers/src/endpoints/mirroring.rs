@@ -4,20 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use client::Informers;
 use client::k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use client::k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
-use client::{Informer, Informers, ObjectKey};
-use jiff::Timestamp;
 
 use super::backends::Port;
 use super::slices::{
-    DesiredEndpoints, HEADLESS, MANAGED_BY, SERVICE_NAME, SliceReconciler, endpoint_key, label,
+    DesiredEndpoints, HEADLESS, MANAGED_BY, SERVICE_NAME, SliceReconciler, endpoint_key, label, watch_slices,
 };
 use crate::framework::action::Action;
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::builder::Builder;
+use crate::framework::controller::Runnable;
 use crate::framework::controller_ref::controller_reference;
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
 
 /// The `managed-by` label value of mirrored slices.
 pub const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -28,58 +26,24 @@ const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 /// The maximum number of addresses mirrored per subset.
 const SUBSET_MAX: usize = 1000;
 
-/// The EndpointSlice mirroring controller. Keys identify Endpoints.
-pub struct MirroringController {
-    endpoints: Informer<Endpoints>,
-    services: Informer<Service>,
-    slices: Informer<EndpointSlice>,
-}
-
-impl MirroringController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> MirroringController {
-        MirroringController { endpoints: informers.of(), services: informers.of(), slices: informers.of() }
-    }
+/// Creates the EndpointSlice mirroring controller. Keys identify Endpoints.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder =
+        Builder::new("endpoint-slice-mirroring-controller", informers).queue_name("endpoint_slice_mirroring");
+    let endpoints = builder.primary::<Endpoints>();
+    let services = builder.cache::<Service>();
+    let slices = builder.cache::<EndpointSlice>();
+    builder.enqueue_changed(&services);
+    watch_slices(&builder, &slices, is_managed);
+    builder.plan_with(move |key, _| {
+        let mut slices = slices.list_in(&key.namespace);
+        slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
+        plan(endpoints.get(key).as_deref(), services.get(key).as_deref(), &slices).into()
+    })
 }
 
 fn is_managed(slice: &EndpointSlice) -> bool {
     label(slice, MANAGED_BY) == Some(MANAGER)
-}
-
-impl Controller for MirroringController {
-    fn name(&self) -> &'static str {
-        "endpoint-slice-mirroring-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "endpoint_slice_mirroring"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.endpoints), CacheRef::new(&self.services), CacheRef::new(&self.slices)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.endpoints, queue);
-        enqueue_on_change(&self.services, queue);
-        let queue = queue.clone();
-        self.slices.on_change(move |change| {
-            if let Some(slice) = change.latest().filter(|slice| is_managed(slice)) {
-                let namespace = slice.metadata.namespace.clone().unwrap_or_default();
-                queue.add(ObjectKey::new(namespace, label(slice, SERVICE_NAME).unwrap_or_default()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.endpoints)
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let mut slices = self.slices.list_in(&key.namespace);
-        slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
-        plan(self.endpoints.get(key).as_deref(), self.services.get(key).as_deref(), &slices).into()
-    }
 }
 
 fn is_mirrored(endpoints: &Endpoints, service: &Service) -> bool {

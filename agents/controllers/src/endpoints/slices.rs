@@ -9,14 +9,13 @@ use client::k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
 use client::{Informer, Informers, ObjectKey};
-use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::backends::{self, Port};
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
-use crate::framework::expectations::CacheRef;
 use crate::util::lookup;
 use crate::util::pod::{is_ready, is_terminating, node_name};
 
@@ -31,71 +30,41 @@ pub const HEADLESS: &str = "service.kubernetes.io/headless";
 /// The maximum number of endpoints per slice.
 pub const SLICE_MAX: usize = 100;
 
-/// The EndpointSlice controller.
-pub struct EndpointSliceController {
-    services: Informer<Service>,
-    pods: Informer<Pod>,
-    nodes: Informer<Node>,
-    slices: Informer<EndpointSlice>,
-}
-
-impl EndpointSliceController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> EndpointSliceController {
-        EndpointSliceController {
-            services: informers.of(),
-            pods: informers.of(),
-            nodes: informers.of(),
-            slices: informers.of(),
-        }
-    }
-}
-
-impl Controller for EndpointSliceController {
-    fn name(&self) -> &'static str {
-        "endpoint-slice-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "endpoint_slice"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![
-            CacheRef::new(&self.services),
-            CacheRef::new(&self.pods),
-            CacheRef::new(&self.nodes),
-            CacheRef::new(&self.slices),
-        ]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        backends::watch(&self.services, &self.pods, queue);
-        let queue = queue.clone();
-        self.slices.on_change(move |change| {
-            if let Some(slice) = change.latest().filter(|slice| is_managed(slice)) {
-                let namespace = slice.metadata.namespace.clone().unwrap_or_default();
-                queue.add(ObjectKey::new(namespace, label(slice, SERVICE_NAME).unwrap_or_default()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.services.list().iter().map(|service| ObjectKey::of(service.as_ref())).collect()
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let Some(service) = self.services.get(key) else { return Plan::default() };
+/// Creates the EndpointSlice controller.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("endpoint-slice-controller", informers).queue_name("endpoint_slice");
+    let services = builder.primary::<Service>();
+    let pods = builder.cache::<Pod>();
+    let nodes = builder.cache::<Node>();
+    let slices = builder.cache::<EndpointSlice>();
+    backends::watch_pods(&builder, services.clone(), &pods);
+    watch_slices(&builder, &slices, is_managed);
+    builder.plan_with(move |key, _| {
+        let Some(service) = services.get(key) else { return Plan::default() };
         let of_service = BTreeMap::from([(SERVICE_NAME.to_owned(), key.name.clone())]);
-        let mut slices = lookup::with_labels(&self.slices, &key.namespace, Some(&of_service));
+        let mut slices = lookup::with_labels(&slices, &key.namespace, Some(&of_service));
         slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
-        let pods = backends::selected(&service, &backends::candidates(&service, &self.pods));
+        let pods = backends::selected(&service, &backends::candidates(&service, &pods));
         let zone = |node: &str| {
-            let node = self.nodes.get(&ObjectKey::new("", node))?;
+            let node = nodes.get(&ObjectKey::new("", node))?;
             node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone").cloned()
         };
         plan(&service, &pods, &slices, &zone).into()
-    }
+    })
+}
+
+/// Enqueues the Service of every managed slice that changes.
+pub(super) fn watch_slices(
+    builder: &Builder<'_>,
+    slices: &Informer<EndpointSlice>,
+    is_managed: fn(&EndpointSlice) -> bool,
+) {
+    builder.on_change(slices, move |change, queue| {
+        if let Some(slice) = change.latest().filter(|slice| is_managed(slice)) {
+            let namespace = slice.metadata.namespace.clone().unwrap_or_default();
+            queue.add(ObjectKey::new(namespace, label(slice, SERVICE_NAME).unwrap_or_default()));
+        }
+    });
 }
 
 pub(super) fn label<'a>(slice: &'a EndpointSlice, key: &str) -> Option<&'a str> {

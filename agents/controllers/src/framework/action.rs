@@ -297,6 +297,9 @@ pub enum ActionError {
     },
 }
 
+/// The result of executing an [`Action`].
+pub type ActionResult<'a> = Result<&'a Response, &'a ActionError>;
+
 #[cfg(test)]
 mod tests {
     use super::*;

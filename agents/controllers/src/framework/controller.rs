@@ -7,7 +7,7 @@ use client::{ObjectKey, Workqueue};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 
-use super::action::{Action, ActionError, Response, Target};
+use super::action::{Action, ActionResult, Target};
 use super::expectations::CacheRef;
 
 /// The work queue of a controller.
@@ -30,37 +30,16 @@ impl From<Vec<Action>> for Plan {
 
 /// A level-triggered reconciler for the keys of one work queue.
 pub trait Controller: Send + Sync + 'static {
-    /// Returns the name used in events and logs, such as `deployment-controller`. Names match upstream.
-    fn name(&self) -> &'static str;
-
-    /// Returns the unique `name` label of the work queue's metrics. Names match upstream.
-    fn queue_name(&self) -> &'static str {
-        self.name().trim_end_matches("-controller")
-    }
-
-    /// Returns the caches that plans read. The controller starts only once they have reached the leader lease's
-    /// revision, and a key is not synced again until they reflect its previous writes. The first cache that
-    /// holds a key provides the object that [`client::quarantine`] names.
-    fn caches(&self) -> Vec<CacheRef>;
-
-    /// Returns the cache for `target` if it was started at run time and so is not in [`Controller::caches`].
+    /// Returns the cache for `target` if it was started at run time and so was not declared to the builder.
     fn dynamic_cache(&self, _target: &Target) -> Option<CacheRef> {
         None
     }
-
-    /// Registers event handlers that enqueue keys. Called once on every master; the queue discards keys unless
-    /// the master holds the leader lease.
-    fn watch(&self, queue: &Queue);
 
     /// Returns a task to run on every master, regardless of the leader lease. It starts after all controllers
     /// have registered their handlers.
     fn background_task(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
-
-    /// Returns every key that may need work. They are enqueued at the start of a term, because earlier events
-    /// and the previous holder's timers are lost.
-    fn keys(&self) -> Vec<ObjectKey>;
 
     /// Discards in-memory state at the start of a term.
     fn reset(&self) {}
@@ -73,12 +52,28 @@ pub trait Controller: Send + Sync + 'static {
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan;
 
     /// Handles the result of an action planned for `key`. May return a follow-up action, usually an event.
-    fn on_result(
-        &self,
-        _key: &ObjectKey,
-        _action: &Action,
-        _result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, _key: &ObjectKey, _action: &Action, _result: ActionResult<'_>) -> Option<Action> {
         None
     }
+}
+
+impl<F: Fn(&ObjectKey, Timestamp) -> Plan + Send + Sync + 'static> Controller for F {
+    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
+        self(key, now)
+    }
+}
+
+/// A controller that is connected to its caches and its work queue.
+pub struct Runnable {
+    pub(super) wiring: Wiring,
+    pub(super) controller: Box<dyn Controller>,
+}
+
+/// What a controller has declared to its builder.
+pub(super) struct Wiring {
+    pub(super) name: &'static str,
+    pub(super) queue_name: &'static str,
+    pub(super) queue: Queue,
+    pub(super) caches: Vec<CacheRef>,
+    pub(super) initial_keys: Vec<Box<dyn Fn() -> Vec<ObjectKey> + Send + Sync>>,
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use client::ObjectKey;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use client::kube::Resource;
 use client::kube::core::{Selector, SelectorExt};
@@ -29,6 +30,11 @@ pub fn is_kind<O: Resource<DynamicType = ()>>(owner: &OwnerReference) -> bool {
 pub fn controller_name<O: Resource<DynamicType = ()>>(meta: &ObjectMeta) -> Option<String> {
     let controller = meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))?;
     is_kind::<O>(controller).then(|| controller.name.clone())
+}
+
+/// Returns the key of an object's controller, if that controller is an `O`.
+pub fn controller_key<O: Resource<DynamicType = ()>>(meta: &ObjectMeta) -> Option<ObjectKey> {
+    Some(ObjectKey::new(meta.namespace.clone().unwrap_or_default(), controller_name::<O>(meta)?))
 }
 
 /// Returns whether a workload's selector matches `object`.

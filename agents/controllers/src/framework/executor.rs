@@ -10,7 +10,7 @@ use http::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::action::{Action, ActionError, Response, Target};
+use super::action::{Action, ActionError, ActionResult, Response, Target};
 use super::request::{self, JSON, RequestError};
 
 /// The maximum number of concurrent requests in a batch.
@@ -18,8 +18,7 @@ const BATCH_SIZE_MAX: usize = 32;
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
 /// A callback for the result of each action. An action that it returns is executed immediately afterwards.
-pub type OnResult<'a> =
-    &'a (dyn Fn(&Action, Result<&Response, &ActionError>) -> Option<Action> + Send + Sync);
+pub type OnResult<'a> = &'a (dyn Fn(&Action, ActionResult<'_>) -> Option<Action> + Send + Sync);
 
 /// The context for executing one plan.
 pub struct Executor<'a> {

@@ -13,8 +13,8 @@ use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::action::{Action, ActionError, Response, Target};
-use super::controller::{Controller, Plan, Queue};
+use super::action::{Action, ActionError, ActionResult, Target};
+use super::controller::{Controller, Plan, Queue, Runnable};
 use super::executor::Executor;
 use super::expectations::{CacheRef, Expectations};
 
@@ -38,47 +38,43 @@ pub type FencedClient = Arc<dyn Fn(HeldLease) -> Client + Send + Sync>;
 /// Work queues accept keys only while this master holds the leader lease, so they stay empty on the other
 /// masters. The caller remains responsible for stopping the informers.
 pub async fn run(
-    controllers: Vec<Arc<dyn Controller>>,
+    controllers: Vec<Runnable>,
     queues: QueueGroup,
     client: FencedClient,
     lease: watch::Receiver<Option<HeldLease>>,
 ) {
     let mut tasks = JoinSet::new();
     let mut scrape_hooks = Vec::new();
-    for controller in &controllers {
-        let (controller, client) = (controller.clone(), client.clone());
-        let queue = Queue::default();
-        queue.close();
-        queue.join(&queues, |key| key);
-        scrape_hooks.push(queue.report_metrics(controller.queue_name()));
-        controller.watch(&queue);
-        tasks.spawn(while_held(lease.clone(), move |held| {
-            run_term(controller.clone(), queue.clone(), client(held), held)
-        }));
-    }
     // Dropping the set aborts the background tasks.
-    let _background: JoinSet<()> =
-        controllers.iter().filter_map(|controller| controller.background_task()).collect();
+    let mut background = JoinSet::new();
+    for runnable in controllers {
+        let queue = &runnable.wiring.queue;
+        queue.join(&queues, |key| key);
+        scrape_hooks.push(queue.report_metrics(runnable.wiring.queue_name));
+        background.extend(runnable.controller.background_task());
+        let (runnable, client) = (Arc::new(runnable), client.clone());
+        tasks.spawn(while_held(lease.clone(), move |held| run_term(runnable.clone(), client(held), held)));
+    }
     while tasks.join_next().await.is_some() {}
 }
 
-async fn run_term(controller: Arc<dyn Controller>, queue: Queue, client: Client, held: HeldLease) {
-    let caches = controller.caches();
+async fn run_term(runnable: Arc<Runnable>, client: Client, held: HeldLease) {
+    let Runnable { wiring, controller } = &*runnable;
     let revision = held.since_resource_version.max(1);
-    while !caches.iter().all(|cache| cache.synced_version() >= revision) {
+    while !wiring.caches.iter().all(|cache| cache.synced_version() >= revision) {
         tokio::time::sleep(CACHE_POLL_INTERVAL).await;
     }
     controller.reset();
     controller.set_lease_revision(revision);
     // Open the queue before listing keys, so that no change falls between the two.
-    let opened = queue.clone();
-    let _open = opened.open();
-    for key in controller.keys() {
-        queue.add(key);
+    let _open = wiring.queue.open();
+    for key in wiring.initial_keys.iter().flat_map(|keys| keys()) {
+        wiring.queue.add(key);
     }
-    let recorder = Recorder::new(client.clone(), controller.name(), "");
+    let recorder = Recorder::new(client.clone(), wiring.name, "");
     let expectations = Expectations::default();
-    let term = Arc::new(Term { controller, queue, client, recorder, caches, expectations });
+    let (runnable, queue) = (runnable.clone(), wiring.queue.clone());
+    let term = Arc::new(Term { runnable, queue, client, recorder, expectations });
     let mut workers = JoinSet::new();
     for _ in 0..WORKERS {
         let term = term.clone();
@@ -86,7 +82,7 @@ async fn run_term(controller: Arc<dyn Controller>, queue: Queue, client: Client,
             loop {
                 let item = term.queue.take().await;
                 if catch_panic(term.sync_unless_set_aside(item.key())).await.is_err() {
-                    let (controller, key) = (term.controller.name(), item.key());
+                    let (controller, key) = (term.runnable.wiring.name, item.key());
                     tracing::error!(controller, %key, "sync panicked; retrying");
                     term.queue.retry(key.clone());
                 }
@@ -99,18 +95,18 @@ async fn run_term(controller: Arc<dyn Controller>, queue: Queue, client: Client,
 
 /// The state of one controller during one term.
 struct Term {
-    controller: Arc<dyn Controller>,
+    runnable: Arc<Runnable>,
     queue: Queue,
     client: Client,
     recorder: Recorder,
-    caches: Vec<CacheRef>,
     expectations: Expectations,
 }
 
 impl Term {
     async fn sync_unless_set_aside(&self, key: &ObjectKey) {
-        let object = self.caches.iter().find_map(|cache| cache.reference(key));
-        let guarded = quarantine::guard(self.controller.name(), key, object, &self.recorder, self.sync(key));
+        let object = self.runnable.wiring.caches.iter().find_map(|cache| cache.reference(key));
+        let guarded =
+            quarantine::guard(self.runnable.wiring.name, key, object, &self.recorder, self.sync(key));
         if guarded.await.is_none() {
             self.queue.add_after(key.clone(), quarantine::RECHECK_DELAY);
         }
@@ -122,16 +118,16 @@ impl Term {
             return;
         }
         let now = env::now();
-        let Some(plan) = try_plan(self.controller.as_ref(), key, now) else {
-            tracing::error!(controller = self.controller.name(), %key, "planning panicked; retrying");
+        let Some(plan) = try_plan(self.runnable.controller.as_ref(), key, now) else {
+            tracing::error!(controller = self.runnable.wiring.name, %key, "planning panicked; retrying");
             self.queue.retry(key.clone());
             return;
         };
-        let on_result = |action: &Action, result: Result<&Response, &ActionError>| {
+        let on_result = |action: &Action, result: ActionResult<'_>| {
             if let Ok(response) = result {
                 self.expectations.record(key, action, response, &|target| self.cache_for(target));
             }
-            self.controller.on_result(key, action, result)
+            self.runnable.controller.on_result(key, action, result)
         };
         let executor =
             Executor { client: &self.client, recorder: &self.recorder, now, on_result: &on_result };
@@ -147,12 +143,12 @@ impl Term {
     }
 
     fn cache_for(&self, target: &Target) -> Option<CacheRef> {
-        let fixed = self.caches.iter().find(|cache| cache.holds(target));
-        fixed.cloned().or_else(|| self.controller.dynamic_cache(target))
+        let fixed = self.runnable.wiring.caches.iter().find(|cache| cache.holds(target));
+        fixed.cloned().or_else(|| self.runnable.controller.dynamic_cache(target))
     }
 
     fn requeue(&self, key: &ObjectKey, error: &ActionError) {
-        let controller = self.controller.name();
+        let controller = self.runnable.wiring.name;
         match error {
             ActionError::Conflict { .. } | ActionError::Present { .. } | ActionError::Fenced => {
                 tracing::debug!(controller, %key, %error, "plan is outdated; requeuing");
@@ -185,28 +181,14 @@ mod tests {
     use super::*;
 
     /// A controller that panics on the key `bad`.
-    struct Panicking;
-
-    impl Controller for Panicking {
-        fn name(&self) -> &'static str {
-            "panicking"
-        }
-        fn caches(&self) -> Vec<CacheRef> {
-            Vec::new()
-        }
-        fn watch(&self, _: &Queue) {}
-        fn keys(&self) -> Vec<ObjectKey> {
-            Vec::new()
-        }
-        fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-            assert_ne!(key.name, "bad");
-            Plan::default()
-        }
+    fn panicking(key: &ObjectKey, _: Timestamp) -> Plan {
+        assert_ne!(key.name, "bad");
+        Plan::default()
     }
 
     #[test]
     fn panic_on_one_key_does_not_affect_others() {
-        let plan = |name: &str| try_plan(&Panicking, &ObjectKey::new("ns", name), Timestamp::UNIX_EPOCH);
+        let plan = |name: &str| try_plan(&panicking, &ObjectKey::new("ns", name), Timestamp::UNIX_EPOCH);
         assert_eq!(plan("bad"), None);
         assert_eq!(plan("good"), Some(Plan::default()));
     }

@@ -1,20 +1,18 @@
 //! A generic controller for workloads: kinds whose objects control pods or other dependents.
 //!
-//! [`WorkloadController`] owns the informers and event handlers, and delegates each sync to a [`Reconciler`].
+//! The [`controller`] owns the informers and event handlers, and delegates each sync to a [`Reconciler`].
 
 use std::sync::Arc;
 
 use client::informer::{Index, IndexValue, Kind};
 use client::k8s_openapi::api::core::v1::Pod;
-use client::kube::Resource;
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 
-use crate::framework::action::{Action, ActionError, Response};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::controller_ref::controller_of;
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{controller_key, enqueue_controller_on_change, enqueue_on_change, keys_of};
+use crate::framework::action::{Action, ActionResult};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Queue, Runnable};
+use crate::framework::controller_ref::{controller_key, controller_of};
 use crate::framework::key_state::KeyState;
 use crate::util::lookup;
 
@@ -37,10 +35,6 @@ impl<O, P> Clone for Workloads<O, P> {
 }
 
 impl<O: Workload<P>, P: Kind> Workloads<O, P> {
-    fn new(informers: &Informers) -> Workloads<O, P> {
-        Workloads { owners: informers.of(), dependents: informers.of() }
-    }
-
     /// The dependents of workloads of this kind, by the key of the workload.
     fn by_owner() -> Index<P> {
         let values =
@@ -48,17 +42,18 @@ impl<O: Workload<P>, P: Kind> Workloads<O, P> {
         Index { name: std::any::type_name::<O>(), values }
     }
 
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.owners), CacheRef::new(&self.dependents)]
-    }
-
-    /// Enqueues a workload when it, one of its dependents, or an orphan that it may adopt changes.
-    fn watch(&self, queue: &Queue) {
-        self.dependents.add_index(&Self::by_owner());
-        enqueue_on_change(&self.owners, queue);
-        enqueue_controller_on_change::<O, P>(&self.dependents, queue);
-        let (queue, owners) = (queue.clone(), self.owners.clone());
-        self.dependents.on_change(move |change| {
+    /// Declares both caches. A workload is synced when it, one of its dependents, or an orphan that it may adopt changes.
+    fn new(builder: &mut Builder<'_>) -> Workloads<O, P> {
+        let workloads = Self { owners: builder.primary(), dependents: builder.cache() };
+        workloads.dependents.add_index(&Self::by_owner());
+        // A deleted workload may have left dependents that need cleanup.
+        builder.start_with(&workloads.dependents, |dependents| {
+            let samples = dependents.index_values(&Self::by_owner());
+            samples.iter().filter_map(|(_, one)| controller_key::<O>(dependents.peek(one)?.meta())).collect()
+        });
+        builder.enqueue_owner::<O, P>(&workloads.dependents);
+        let owners = workloads.owners.clone();
+        builder.on_change(&workloads.dependents, move |change, queue| {
             let Some(dependent) =
                 change.new.as_ref().filter(|dependent| controller_of(dependent.as_ref()).is_none())
             else {
@@ -69,11 +64,12 @@ impl<O: Workload<P>, P: Kind> Workloads<O, P> {
                 queue.add(ObjectKey::of(owner.as_ref()));
             }
         });
+        workloads
     }
 
     /// Enqueues every workload.
     pub fn enqueue_all(&self, queue: &Queue) {
-        keys_of(&self.owners).into_iter().for_each(|key| queue.add(key));
+        self.owners.keys().into_iter().for_each(|key| queue.add(key));
     }
 
     /// Returns the workloads in a namespace.
@@ -107,7 +103,7 @@ impl<O: Workload<P>, P: Kind> Workloads<O, P> {
     }
 }
 
-/// The kind-specific logic of a [`WorkloadController`].
+/// The kind-specific logic of a workload [`controller`].
 pub trait Reconciler: Sized + Send + Sync + 'static {
     /// The workload kind.
     type Owner: Workload<Self::Dependent>;
@@ -120,16 +116,8 @@ pub trait Reconciler: Sized + Send + Sync + 'static {
     /// Whether a sync also needs the dependents of other owners in the namespace, to avoid their names.
     const READS_NAMESPACE: bool = false;
 
-    /// Creates the reconciler on the shared informers.
-    fn new(informers: &Informers) -> Self;
-
-    /// Returns the caches that plans read, other than those of the workload and its dependents.
-    fn caches(&self) -> Vec<CacheRef> {
-        Vec::new()
-    }
-
-    /// Registers event handlers on those additional caches.
-    fn watch(&self, _workloads: &Workloads<Self::Owner, Self::Dependent>, _queue: &Queue) {}
+    /// Creates the reconciler, and declares its other caches and their event handlers.
+    fn new(builder: &mut Builder<'_>, workloads: &Workloads<Self::Owner, Self::Dependent>) -> Self;
 
     /// Discards in-memory state at the start of a term.
     fn reset(&self) {}
@@ -148,7 +136,7 @@ pub trait Reconciler: Sized + Send + Sync + 'static {
         _owner: &Self::Owner,
         _note: &mut Option<Self::State>,
         _action: &Action,
-        _result: Result<&Response, &ActionError>,
+        _result: ActionResult<'_>,
     ) -> Option<Action> {
         None
     }
@@ -170,51 +158,21 @@ pub struct SyncInput<'a, R: Reconciler> {
 }
 
 /// The controller for one workload kind.
-pub struct WorkloadController<R: Reconciler> {
+struct WorkloadController<R: Reconciler> {
     workloads: Workloads<R::Owner, R::Dependent>,
     states: KeyState<R::State>,
     reconciler: R,
 }
 
-impl<R: Reconciler> WorkloadController<R> {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> WorkloadController<R> {
-        WorkloadController {
-            workloads: Workloads::new(informers),
-            states: KeyState::default(),
-            reconciler: R::new(informers),
-        }
-    }
+/// Creates the controller for the workloads of `R`.
+pub fn controller<R: Reconciler>(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new(R::NAME, informers);
+    let workloads = Workloads::new(&mut builder);
+    let reconciler = R::new(&mut builder, &workloads);
+    builder.build(WorkloadController { workloads, states: KeyState::default(), reconciler })
 }
 
 impl<R: Reconciler> Controller for WorkloadController<R> {
-    fn name(&self) -> &'static str {
-        R::NAME
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        let mut caches = self.workloads.caches();
-        caches.extend(self.reconciler.caches());
-        caches
-    }
-
-    fn watch(&self, queue: &Queue) {
-        self.workloads.watch(queue);
-        self.reconciler.watch(&self.workloads, queue);
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        let mut keys = keys_of(&self.workloads.owners);
-        // A deleted workload may have left dependents that need cleanup.
-        let dependents = &self.workloads.dependents;
-        for (_, one) in dependents.index_values(&Workloads::<R::Owner, R::Dependent>::by_owner()) {
-            keys.extend(
-                dependents.peek(&one).and_then(|dependent| controller_key::<R::Owner>(dependent.meta())),
-            );
-        }
-        keys
-    }
-
     fn reset(&self) {
         self.states.clear();
         self.reconciler.reset();
@@ -239,12 +197,7 @@ impl<R: Reconciler> Controller for WorkloadController<R> {
         }
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         let owner = self.workloads.owners.get(key)?;
         let mut state = self.states.get(key);
         let event = self.reconciler.on_result(&owner, &mut state, action, result);

@@ -7,7 +7,7 @@ use client::k8s_openapi::api::core::v1::PodTemplateSpec;
 use client::kube::Resource;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::action::{Action, ActionError, ActionResult, Target};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
 use crate::util::stored_form::same_template;
 use crate::util::template_hash::hash;
@@ -118,11 +118,7 @@ pub fn truncate(
 }
 
 /// Counts a name collision for a new revision, so that the next sync generates a different name.
-pub fn record_collision(
-    collisions: &mut Option<i32>,
-    action: &Action,
-    result: Result<&Response, &ActionError>,
-) {
+pub fn record_collision(collisions: &mut Option<i32>, action: &Action, result: ActionResult<'_>) {
     if let (Action::CreateNew { target, .. }, Err(ActionError::Exists { .. })) = (action, result)
         && target.is("apps", "controllerrevisions")
     {

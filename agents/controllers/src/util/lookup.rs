@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::Informer;
 use client::informer::{Index, IndexValue, Kind};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::kube::ResourceExt;
 use client::volume_claims::claim_names;
+use client::{Informer, ObjectKey};
 
 use crate::util::pod::node_name;
 
@@ -35,6 +35,12 @@ pub fn index_pods(pods: &Informer<Pod>) {
     for index in [BY_NODE, BY_CLAIM, by_controller(), by_label()] {
         pods.add_index(&index);
     }
+}
+
+/// Returns the keys of the objects that `is_wanted` accepts. It reads the whole cache.
+pub fn keys_where<K: Kind>(objects: &Informer<K>, is_wanted: fn(&K) -> bool) -> Vec<ObjectKey> {
+    let objects = objects.list();
+    objects.iter().filter(|object| is_wanted(object)).map(|object| ObjectKey::of(object.as_ref())).collect()
 }
 
 /// Returns the pods that are bound to a node.

@@ -11,7 +11,7 @@ use client::kube::Resource;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, Response, Target};
+use crate::framework::action::{Action, ActionError, ActionResult, Response, Target};
 use crate::framework::controller_ref::controller_reference;
 
 /// The maximum number of pods created or deleted for one owner in one sync.
@@ -156,7 +156,7 @@ pub struct Failure {
 pub fn event<O: Resource<DynamicType = ()>>(
     owner: &O,
     action: &Action,
-    result: Result<&Response, &ActionError>,
+    result: ActionResult<'_>,
 ) -> Option<(Action, Option<Failure>)> {
     let name_of = |result: &Response| match result {
         Response::Object(object) => object["metadata"]["name"].as_str().unwrap_or_default().to_owned(),

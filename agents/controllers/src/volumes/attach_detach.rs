@@ -23,9 +23,8 @@ use serde_json::json;
 
 use super::{claim_phase, patch_status};
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::keys_of;
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Queue, Runnable};
 use crate::pod_gc::is_out_of_service;
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, node_name};
@@ -35,9 +34,26 @@ const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(360);
 /// The time after which pods are told that no attacher has responded, as upstream.
 const ATTACH_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// The controller that creates and deletes VolumeAttachments. Keys identify volumes, which serializes the
+/// Creates the controller that creates and deletes VolumeAttachments. Keys identify volumes, which serializes the
 /// decisions for each volume across nodes.
-pub struct VolumeAttacher {
+pub fn attacher(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("attachdetach-controller", informers).queue_name("volume_attachments");
+    let attacher = VolumeAttacher {
+        volumes: builder.cache(),
+        claims: builder.cache(),
+        pods: builder.cache(),
+        attachments: builder.cache(),
+        drivers: builder.cache(),
+        nodes: builder.cache(),
+    };
+    attacher.watch(&builder.queue());
+    let lister = attacher.clone();
+    builder.start_with_keys(move || lister.keys());
+    builder.plan_with(move |key, now| attacher.plan(key, now))
+}
+
+#[derive(Clone)]
+struct VolumeAttacher {
     volumes: Informer<PersistentVolume>,
     claims: Informer<PersistentVolumeClaim>,
     pods: Informer<Pod>,
@@ -47,39 +63,6 @@ pub struct VolumeAttacher {
 }
 
 impl VolumeAttacher {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> VolumeAttacher {
-        VolumeAttacher {
-            volumes: informers.of(),
-            claims: informers.of(),
-            pods: informers.of(),
-            attachments: informers.of(),
-            drivers: informers.of(),
-            nodes: informers.of(),
-        }
-    }
-}
-
-impl Controller for VolumeAttacher {
-    fn name(&self) -> &'static str {
-        "attachdetach-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "volume_attachments"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![
-            CacheRef::new(&self.volumes),
-            CacheRef::new(&self.claims),
-            CacheRef::new(&self.pods),
-            CacheRef::new(&self.attachments),
-            CacheRef::new(&self.drivers),
-            CacheRef::new(&self.nodes),
-        ]
-    }
-
     fn watch(&self, queue: &Queue) {
         // Enqueue only CSI volumes, and deleted ones, which may have left attachments.
         let (own, volumes) = (queue.clone(), self.volumes.clone());
@@ -405,77 +388,38 @@ fn multi_attach_error<'a>(volume: &str, others: impl Iterator<Item = &'a Pod>) -
     format!("Multi-Attach error for volume {volume:?} {reason}")
 }
 
-/// The controller that maintains `status.volumesAttached` of Nodes and records attach events on pods. Keys
+/// Creates the controller that maintains `status.volumesAttached` of Nodes and records attach events on pods. Keys
 /// identify nodes.
-pub struct AttachedVolumes {
-    nodes: Informer<Node>,
-    volumes: Informer<PersistentVolume>,
-    attachments: Informer<VolumeAttachment>,
-    pods: Informer<Pod>,
-}
-
-impl AttachedVolumes {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> AttachedVolumes {
-        AttachedVolumes {
-            nodes: informers.of(),
-            volumes: informers.of(),
-            attachments: informers.of(),
-            pods: informers.of(),
+pub fn node_status_controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("attachdetach-controller", informers).queue_name("attached_volumes");
+    let nodes = builder.cache::<Node>();
+    let volumes = builder.cache::<PersistentVolume>();
+    let attachments = builder.cache::<VolumeAttachment>();
+    let pods = builder.cache::<Pod>();
+    builder.start_with(&nodes, Informer::keys);
+    builder.on_change(&attachments, move |change, queue| {
+        if let Some(attachment) = change.latest() {
+            queue.add(ObjectKey::new("", &attachment.spec.node_name));
         }
-    }
-}
-
-impl Controller for AttachedVolumes {
-    fn name(&self) -> &'static str {
-        "attachdetach-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "attached_volumes"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![
-            CacheRef::new(&self.nodes),
-            CacheRef::new(&self.volumes),
-            CacheRef::new(&self.attachments),
-            CacheRef::new(&self.pods),
-        ]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        let own = queue.clone();
-        self.attachments.on_change(move |change| {
-            if let Some(attachment) = change.latest() {
-                own.add(ObjectKey::new("", &attachment.spec.node_name));
-            }
-        });
-        let queue = queue.clone();
-        self.nodes.on_change(move |change| {
-            // A recreated Node starts with an empty list.
-            if let Some(node) = &change.new
-                && change.old.as_ref().is_none_or(|old| attached_volumes(old) != attached_volumes(node))
-            {
-                queue.add(ObjectKey::of(node.as_ref()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.nodes)
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let Some(node) = self.nodes.get(key) else { return Plan::default() };
-        let find = |name: &str| self.volumes.get(&ObjectKey::new("", name));
+    });
+    builder.on_change(&nodes, move |change, queue| {
+        // A recreated Node starts with an empty list.
+        if let Some(node) = &change.new
+            && change.old.as_ref().is_none_or(|old| attached_volumes(old) != attached_volumes(node))
+        {
+            queue.add(ObjectKey::of(node.as_ref()));
+        }
+    });
+    builder.plan_with(move |key, _| {
+        let Some(node) = nodes.get(key) else { return Plan::default() };
+        let find = |name: &str| volumes.get(&ObjectKey::new("", name));
         let pods = |namespace: &str| {
-            let mut pods = lookup::pods_on_node(&self.pods, &key.name);
+            let mut pods = lookup::pods_on_node(&pods, &key.name);
             pods.retain(|pod| pod.metadata.namespace.as_deref() == Some(namespace));
             pods
         };
-        plan_node_status(&node, &attachments_on(&self.attachments, &key.name), &find, &pods).into()
-    }
+        plan_node_status(&node, &attachments_on(&attachments, &key.name), &find, &pods).into()
+    })
 }
 
 fn attached_volumes(node: &Node) -> &[AttachedVolume] {

@@ -18,10 +18,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{claim_phase, patch, patch_status, provision, volume_phase};
-use crate::framework::action::{Action, ActionError, Response};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::framework::action::{Action, ActionResult};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Controller, Plan, Runnable};
 
 /// The resync period for pending claims. Matches upstream.
 const RESYNC: Duration = Duration::from_secs(15);
@@ -32,63 +31,39 @@ const IS_DEFAULT: [&str; 2] =
 /// PV annotation from the resizer: the size of the file system, which no node has expanded yet.
 const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
-/// The volume binder. Keys identify claims.
-pub struct VolumeBinder {
+struct VolumeBinder {
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
     classes: Informer<StorageClass>,
     nodes: Informer<Node>,
 }
 
-impl VolumeBinder {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> VolumeBinder {
-        VolumeBinder {
-            claims: informers.of(),
-            volumes: informers.of(),
-            classes: informers.of(),
-            nodes: informers.of(),
+/// Creates the volume binder. Keys identify claims.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("persistentvolume-controller", informers).queue_name("claims");
+    let claims = builder.primary::<PersistentVolumeClaim>();
+    let volumes = builder.cache::<PersistentVolume>();
+    let classes = builder.cache::<StorageClass>();
+    let cached_claims = claims.clone();
+    builder.on_change(&volumes, move |change, queue| {
+        let Some(volume) = change.latest() else { return };
+        match volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
+            Some(claim_ref) => queue.add(ObjectKey::new(
+                claim_ref.namespace.unwrap_or_default(),
+                claim_ref.name.unwrap_or_default(),
+            )),
+            // An available volume may match any unbound claim.
+            None => {
+                for claim in cached_claims.list().iter().filter(|claim| claim_phase(claim) != "Bound") {
+                    queue.add(ObjectKey::of(claim.as_ref()));
+                }
+            }
         }
-    }
+    });
+    builder.build(VolumeBinder { claims, volumes, classes, nodes: informers.of() })
 }
 
 impl Controller for VolumeBinder {
-    fn name(&self) -> &'static str {
-        "persistentvolume-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "claims"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.claims), CacheRef::new(&self.volumes), CacheRef::new(&self.classes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.claims, queue);
-        let (own, claims) = (queue.clone(), self.claims.clone());
-        self.volumes.on_change(move |change| {
-            let Some(volume) = change.latest() else { return };
-            match volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
-                Some(claim_ref) => own.add(ObjectKey::new(
-                    claim_ref.namespace.unwrap_or_default(),
-                    claim_ref.name.unwrap_or_default(),
-                )),
-                // An available volume may match any unbound claim.
-                None => {
-                    for claim in claims.list().iter().filter(|claim| claim_phase(claim) != "Bound") {
-                        own.add(ObjectKey::of(claim.as_ref()));
-                    }
-                }
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.claims)
-    }
-
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(claim) = self.claims.get(key) else { return Plan::default() };
         let class = self.classes.get(&ObjectKey::new("", class_of(&claim)));
@@ -103,12 +78,7 @@ impl Controller for VolumeBinder {
         })
     }
 
-    fn on_result(
-        &self,
-        key: &ObjectKey,
-        action: &Action,
-        result: Result<&Response, &ActionError>,
-    ) -> Option<Action> {
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
         let Action::Create { target, object } = action else { return None };
         if !target.is("", "persistentvolumes") {
             return None;

@@ -6,32 +6,53 @@ use std::sync::Arc;
 use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use client::volume_claims::claim_names;
-use client::{Informer, Informers, ObjectKey};
+use client::{Informers, ObjectKey};
 use cluster_probes::Mutant;
-use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
-use crate::framework::expectations::CacheRef;
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating};
 
 const WITH_EPHEMERAL: Index<Pod> =
     Index { name: "ephemeral", values: |pod| IndexValue::match_if(has_ephemeral(pod)) };
 
-/// The ephemeral volume controller. Keys identify pods.
-pub struct EphemeralVolumeController {
-    pods: Informer<Pod>,
-    claims: Informer<PersistentVolumeClaim>,
-}
-
-impl EphemeralVolumeController {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> EphemeralVolumeController {
-        EphemeralVolumeController { pods: informers.of(), claims: informers.of() }
-    }
+/// Creates the ephemeral volume controller. Keys identify pods.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("ephemeral_volume", informers);
+    let pods = builder.cache::<Pod>();
+    let claims = builder.cache::<PersistentVolumeClaim>();
+    builder.start_with(&pods, |pods| pods.find_keys(&WITH_EPHEMERAL, IndexValue::MATCH));
+    pods.add_index(&WITH_EPHEMERAL);
+    let cached_pods = pods.clone();
+    builder.on_change(&claims, move |change, queue| {
+        // A pod may be waiting for the claim of a previous pod with the same name to be deleted.
+        if let (Some(deleted), None) = (&change.old, &change.new)
+            && !Mutant::EphemeralClaimNotRecreated.is_active()
+        {
+            let key = ObjectKey::of(deleted.as_ref());
+            for pod in
+                waiting_for(&key.name, &lookup::pods_with_claim(&cached_pods, &key.namespace, &key.name))
+            {
+                queue.add(pod);
+            }
+        }
+    });
+    builder.on_change(&pods, move |change, queue| {
+        if let (None, Some(pod)) = (&change.old, &change.new)
+            && has_ephemeral(pod)
+        {
+            queue.add(ObjectKey::of(pod.as_ref()));
+        }
+    });
+    builder.plan_with(move |key, _| {
+        let Some(pod) = pods.get(key) else { return Plan::default() };
+        let find = |name: &str| claims.get(&ObjectKey::new(&key.namespace, name)).as_deref().cloned();
+        plan(&pod, &find).into()
+    })
 }
 
 fn has_ephemeral(pod: &Pod) -> bool {
@@ -42,51 +63,6 @@ fn has_ephemeral(pod: &Pod) -> bool {
 fn waiting_for(claim: &str, in_namespace: &[Arc<Pod>]) -> Vec<ObjectKey> {
     let wants = |pod: &&Arc<Pod>| has_ephemeral(pod) && claim_names(pod).iter().any(|name| name == claim);
     in_namespace.iter().filter(wants).map(|pod| ObjectKey::of(pod.as_ref())).collect()
-}
-
-impl Controller for EphemeralVolumeController {
-    fn name(&self) -> &'static str {
-        "ephemeral_volume"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.pods), CacheRef::new(&self.claims)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        self.pods.add_index(&WITH_EPHEMERAL);
-        let (own, pods) = (queue.clone(), self.pods.clone());
-        self.claims.on_change(move |change| {
-            // A pod may be waiting for the claim of a previous pod with the same name to be deleted.
-            if let (Some(deleted), None) = (&change.old, &change.new)
-                && !Mutant::EphemeralClaimNotRecreated.is_active()
-            {
-                let key = ObjectKey::of(deleted.as_ref());
-                for pod in waiting_for(&key.name, &lookup::pods_with_claim(&pods, &key.namespace, &key.name))
-                {
-                    own.add(pod);
-                }
-            }
-        });
-        let queue = queue.clone();
-        self.pods.on_change(move |change| {
-            if let (None, Some(pod)) = (&change.old, &change.new)
-                && has_ephemeral(pod)
-            {
-                queue.add(ObjectKey::of(pod.as_ref()));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        self.pods.find_keys(&WITH_EPHEMERAL, IndexValue::MATCH)
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let Some(pod) = self.pods.get(key) else { return Plan::default() };
-        let find = |name: &str| self.claims.get(&ObjectKey::new(&key.namespace, name)).as_deref().cloned();
-        plan(&pod, &find).into()
-    }
 }
 
 /// Creates a pod's missing ephemeral claims.

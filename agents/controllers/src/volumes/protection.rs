@@ -9,15 +9,14 @@ use client::k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::Resource;
 use client::volume_claims::{claim_name, claim_names, is_owned_by_pod};
-use client::{Informer, Informers, ObjectKey};
+use client::{Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{claim_phase, patch, volume_phase};
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 use crate::util::lookup;
 use crate::util::pod::{is_finished, node_name};
 
@@ -28,160 +27,70 @@ pub const CLAIM: &str = "kubernetes.io/pvc-protection";
 /// The finalizer that protects a VolumeAttributesClass in use.
 pub const ATTRIBUTES_CLASS: &str = "kubernetes.io/vac-protection";
 
-/// The controller that removes the finalizer from deleted volumes that are not bound.
-pub struct VolumeProtection {
-    volumes: Informer<PersistentVolume>,
-}
-
-impl VolumeProtection {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> VolumeProtection {
-        VolumeProtection { volumes: informers.of() }
-    }
-}
-
-impl Controller for VolumeProtection {
-    fn name(&self) -> &'static str {
-        "pv-protection-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "pvprotection"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.volumes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.volumes, queue);
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.volumes)
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let volume = self.volumes.get(key);
+/// Creates the controller that removes the finalizer from deleted volumes that are not bound.
+pub fn volume_controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("pv-protection-controller", informers).queue_name("pvprotection");
+    let volumes = builder.primary::<PersistentVolume>();
+    builder.plan_with(move |key, _| {
+        let volume = volumes.get(key);
         let release =
             volume.and_then(|volume| protect(volume.as_ref(), VOLUME, volume_phase(&volume) == "Bound"));
         release.into_iter().collect::<Vec<_>>().into()
-    }
+    })
 }
 
-/// The controller that removes the finalizer from deleted claims that no pod uses, and maintains the `Unused`
+/// Creates the controller that removes the finalizer from deleted claims that no pod uses, and maintains the `Unused`
 /// condition of the others.
-pub struct ClaimProtection {
-    claims: Informer<PersistentVolumeClaim>,
-    pods: Informer<Pod>,
-}
-
-impl ClaimProtection {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> ClaimProtection {
-        ClaimProtection { claims: informers.of(), pods: informers.of() }
-    }
-}
-
-impl Controller for ClaimProtection {
-    fn name(&self) -> &'static str {
-        "pvc-protection-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "pvcprotection"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.claims), CacheRef::new(&self.pods)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.claims, queue);
-        let queue = queue.clone();
-        self.pods.on_change(move |change| {
-            let state = |pod: &Arc<Pod>| (pod.metadata.uid.clone(), is_shut_down(pod), is_finished(pod));
-            if change.old.as_ref().map(state) == change.new.as_ref().map(state) {
-                return;
-            }
-            for pod in change.old.iter().chain(&change.new) {
-                let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-                claim_names(pod).into_iter().for_each(|name| queue.add(ObjectKey::new(&namespace, name)));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.claims)
-    }
-
-    fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
-        let Some(claim) = self.claims.get(key) else { return Plan::default() };
-        let pods = lookup::pods_with_claim(&self.pods, &key.namespace, &key.name);
+pub fn claim_controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("pvc-protection-controller", informers).queue_name("pvcprotection");
+    let claims = builder.primary::<PersistentVolumeClaim>();
+    let pods = builder.cache::<Pod>();
+    builder.on_change(&pods, move |change, queue| {
+        let state = |pod: &Arc<Pod>| (pod.metadata.uid.clone(), is_shut_down(pod), is_finished(pod));
+        if change.old.as_ref().map(state) == change.new.as_ref().map(state) {
+            return;
+        }
+        for pod in change.old.iter().chain(&change.new) {
+            let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+            claim_names(pod).into_iter().for_each(|name| queue.add(ObjectKey::new(&namespace, name)));
+        }
+    });
+    builder.plan_with(move |key, now| {
+        let Some(claim) = claims.get(key) else { return Plan::default() };
+        let pods = lookup::pods_with_claim(&pods, &key.namespace, &key.name);
         let action = match claim.metadata.deletion_timestamp {
             Some(_) => protect(claim.as_ref(), CLAIM, is_used(&claim, &pods)),
             None => update_unused(&claim, &pods, now),
         };
         Vec::from_iter(action).into()
-    }
+    })
 }
 
-/// The controller that removes the finalizer from deleted VolumeAttributesClasses that nothing refers to.
-pub struct AttributesClassProtection {
-    classes: Informer<VolumeAttributesClass>,
-    claims: Informer<PersistentVolumeClaim>,
-    volumes: Informer<PersistentVolume>,
-}
-
-impl AttributesClassProtection {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> AttributesClassProtection {
-        AttributesClassProtection { classes: informers.of(), claims: informers.of(), volumes: informers.of() }
-    }
-}
-
-impl Controller for AttributesClassProtection {
-    fn name(&self) -> &'static str {
-        "volumeattributesclass-protection-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "vacprotection"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.classes), CacheRef::new(&self.claims), CacheRef::new(&self.volumes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.classes, queue);
-        let own = queue.clone();
-        self.claims.on_change(move |change| {
-            for name in change.old.as_deref().into_iter().flat_map(classes_of_claim) {
-                own.add(ObjectKey::new("", name));
-            }
-        });
-        let queue = queue.clone();
-        self.volumes.on_change(move |change| {
-            if let Some(name) = change.old.as_deref().and_then(class_of_volume) {
-                queue.add(ObjectKey::new("", name));
-            }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.classes)
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let Some(class) = self.classes.get(key).filter(|class| class.metadata.deletion_timestamp.is_some())
-        else {
+/// Creates the controller that removes the finalizer from deleted VolumeAttributesClasses that nothing refers to.
+pub fn attributes_class_controller(informers: &Informers) -> Runnable {
+    let mut builder =
+        Builder::new("volumeattributesclass-protection-controller", informers).queue_name("vacprotection");
+    let classes = builder.primary::<VolumeAttributesClass>();
+    let claims = builder.cache::<PersistentVolumeClaim>();
+    let volumes = builder.cache::<PersistentVolume>();
+    builder.on_change(&claims, move |change, queue| {
+        for name in change.old.as_deref().into_iter().flat_map(classes_of_claim) {
+            queue.add(ObjectKey::new("", name));
+        }
+    });
+    builder.on_change(&volumes, move |change, queue| {
+        if let Some(name) = change.old.as_deref().and_then(class_of_volume) {
+            queue.add(ObjectKey::new("", name));
+        }
+    });
+    builder.plan_with(move |key, _| {
+        let Some(class) = classes.get(key).filter(|class| class.metadata.deletion_timestamp.is_some()) else {
             return Plan::default();
         };
-        let is_used = self.volumes.list().iter().any(|volume| class_of_volume(volume) == Some(&key.name))
-            || self.claims.list().iter().any(|claim| classes_of_claim(claim).any(|name| name == key.name));
+        let is_used = volumes.list().iter().any(|volume| class_of_volume(volume) == Some(&key.name))
+            || claims.list().iter().any(|claim| classes_of_claim(claim).any(|name| name == key.name));
         Vec::from_iter(protect(class.as_ref(), ATTRIBUTES_CLASS, is_used)).into()
-    }
+    })
 }
 
 fn class_of_volume(volume: &PersistentVolume) -> Option<&str> {

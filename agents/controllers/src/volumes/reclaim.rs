@@ -5,89 +5,56 @@ use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolum
 use client::volume_claims::{
     BOUND_BY_CONTROLLER, LOCAL_PATH, PROVISIONED_BY, REMOVE_DIRS, csi, dirs_to_remove, volume_name,
 };
-use client::{Informer, Informers, ObjectKey};
-use jiff::Timestamp;
+use client::{Informers, ObjectKey};
 use serde_json::{Value, json};
 
 use super::provision::ON_NODE;
 use super::{patch, patch_status, volume_phase};
 use crate::framework::action::{Action, Target};
-use crate::framework::controller::{Controller, Plan, Queue};
-use crate::framework::expectations::CacheRef;
-use crate::framework::handlers::{enqueue_on_change, keys_of};
+use crate::framework::builder::Builder;
+use crate::framework::controller::{Plan, Runnable};
 
 /// The volume annotation that records that its node was asked to remove the directory.
 const REMOVAL_REQUESTED: &str = "xebec.io/removal-asked";
 /// The maximum number of pending directory removals per node, which bounds the annotation's size.
 const PENDING_REMOVALS_MAX: usize = 100;
 
-/// The volume reclaim controller. Keys identify volumes.
-pub struct VolumeReclaimer {
-    volumes: Informer<PersistentVolume>,
-    claims: Informer<PersistentVolumeClaim>,
-    nodes: Informer<Node>,
-}
-
-impl VolumeReclaimer {
-    /// Creates the controller on the shared informers.
-    pub fn new(informers: &Informers) -> VolumeReclaimer {
-        VolumeReclaimer { volumes: informers.of(), claims: informers.of(), nodes: informers.of() }
-    }
-}
-
-impl Controller for VolumeReclaimer {
-    fn name(&self) -> &'static str {
-        "persistentvolume-controller"
-    }
-
-    fn queue_name(&self) -> &'static str {
-        "volumes"
-    }
-
-    fn caches(&self) -> Vec<CacheRef> {
-        vec![CacheRef::new(&self.volumes), CacheRef::new(&self.claims), CacheRef::new(&self.nodes)]
-    }
-
-    fn watch(&self, queue: &Queue) {
-        enqueue_on_change(&self.volumes, queue);
-        let own = queue.clone();
-        self.claims.on_change(move |change| {
-            for claim in [&change.old, &change.new].into_iter().flatten() {
-                if !volume_name(claim).is_empty() {
-                    own.add(ObjectKey::new("", volume_name(claim)));
-                }
+/// Creates the volume reclaim controller. Keys identify volumes.
+pub fn controller(informers: &Informers) -> Runnable {
+    let mut builder = Builder::new("persistentvolume-controller", informers).queue_name("volumes");
+    let volumes = builder.primary::<PersistentVolume>();
+    let claims = builder.cache::<PersistentVolumeClaim>();
+    let nodes = builder.cache::<Node>();
+    builder.on_change(&claims, move |change, queue| {
+        for claim in [&change.old, &change.new].into_iter().flatten() {
+            if !volume_name(claim).is_empty() {
+                queue.add(ObjectKey::new("", volume_name(claim)));
             }
-        });
-        let (queue, volumes) = (queue.clone(), self.volumes.clone());
-        self.nodes.on_change(move |change| {
-            let Some(before) = &change.old else { return };
-            let is_same =
-                change.new.as_ref().is_some_and(|now| dirs_to_remove(now) == dirs_to_remove(before));
-            let name = before.metadata.name.as_deref();
-            for volume in volumes.list().iter().filter(|_| !is_same) {
-                if location(volume).map(|(node, _)| node) == name {
-                    queue.add(ObjectKey::of(volume.as_ref()));
-                }
+        }
+    });
+    let cached_volumes = volumes.clone();
+    builder.on_change(&nodes, move |change, queue| {
+        let Some(before) = &change.old else { return };
+        let is_same = change.new.as_ref().is_some_and(|now| dirs_to_remove(now) == dirs_to_remove(before));
+        let name = before.metadata.name.as_deref();
+        for volume in cached_volumes.list().iter().filter(|_| !is_same) {
+            if location(volume).map(|(node, _)| node) == name {
+                queue.add(ObjectKey::of(volume.as_ref()));
             }
-        });
-    }
-
-    fn keys(&self) -> Vec<ObjectKey> {
-        keys_of(&self.volumes)
-    }
-
-    fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
-        let Some(volume) = self.volumes.get(key) else { return Plan::default() };
+        }
+    });
+    builder.plan_with(move |key, _| {
+        let Some(volume) = volumes.get(key) else { return Plan::default() };
         let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
         let claim = claim_ref.and_then(|claim_ref| {
-            self.claims.get(&ObjectKey::new(
+            claims.get(&ObjectKey::new(
                 claim_ref.namespace.unwrap_or_default(),
                 claim_ref.name.unwrap_or_default(),
             ))
         });
-        let node = location(&volume).and_then(|(node, _)| self.nodes.get(&ObjectKey::new("", node)));
+        let node = location(&volume).and_then(|(node, _)| nodes.get(&ObjectKey::new("", node)));
         plan(&volume, claim.as_deref(), node.as_deref()).into()
-    }
+    })
 }
 
 /// Returns the node and directory name of a local-path volume.

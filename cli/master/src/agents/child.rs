@@ -13,11 +13,9 @@ use cluster::components::{CloudProvider, Component};
 use cluster::networking::NODE_CIDR_PREFIX;
 use cluster::pki::x509::{CertKeyPair, CertificateAuthority};
 use component_base::Health;
-use controllers::ControllersConfig;
-use controllers::certificates::CertificateController;
 use controllers::cloud::builtin::Builtin;
 use controllers::cloud::provider::Provider;
-use controllers::kubernetes_service::KubernetesServiceController;
+use controllers::{ControllersConfig, certificates, kubernetes_service};
 use futures::future::LocalBoxFuture;
 use http::header::HOST;
 use http::uri::{Authority, Scheme};
@@ -122,14 +120,9 @@ async fn run_components(settings: Settings, ca: CertKeyPair, socket: Stream) -> 
     };
     let mut all = controllers::all(&informers, controllers_config);
     let signer = Arc::new(CsrSigner(CertificateAuthority::from_pair(&ca)?));
-    all.push(Arc::new(CertificateController::new(&informers, signer, move || names.borrow().clone())));
+    all.push(certificates::controller(&informers, signer, move || names.borrow().clone()));
     let has_scheduler = config.components.has(Component::Scheduler);
-    all.push(Arc::new(KubernetesServiceController::new(
-        &informers,
-        ready,
-        config.networking.api_port,
-        has_scheduler,
-    )));
+    all.push(kubernetes_service::controller(&informers, ready, config.networking.api_port, has_scheduler));
     let components = &config.components;
     let provider = (components.cloud_provider == CloudProvider::Builtin).then(|| {
         let pool = components.has(Component::LoadBalancer).then(|| components.load_balancer_pool.clone());
