@@ -66,7 +66,7 @@ impl Admission {
     ) -> Result<(), ApiError> {
         for plugin in &self.plugins {
             if plugin.handles(request) {
-                plugin.validate(request, view, diagnostics).await?;
+                plugin.validate_with_diagnostics(request, view, diagnostics).await?;
             }
         }
         Ok(())

@@ -16,7 +16,6 @@
 
 mod chain;
 mod csr;
-mod default_class;
 mod diagnostics;
 mod json;
 mod plugin;

@@ -15,8 +15,10 @@ pub type Authorize<'a> = dyn Fn(&Attributes<'_>) -> Decision + 'a;
 /// An admission plugin. Each step defaults to admitting the request unchanged.
 #[async_trait]
 pub trait Plugin: Send + Sync {
-    /// Returns the plugin's name, such as `LimitRanger`.
-    fn name(&self) -> &str;
+    /// Returns the plugin's name, such as `LimitRanger`. The default is the name of its type.
+    fn name(&self) -> &str {
+        std::any::type_name::<Self>().rsplit("::").next().unwrap_or_default()
+    }
 
     /// Returns whether the plugin applies to a request; the steps below are called only if it does.
     ///
@@ -29,13 +31,18 @@ pub trait Plugin: Send + Sync {
     }
 
     /// Validates the final object.
-    async fn validate(
+    async fn validate(&self, _request: &AdmissionRequest, _view: &dyn View) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    /// Takes the place of [`Plugin::validate`] in a plugin that also warns or annotates the audit event.
+    async fn validate_with_diagnostics(
         &self,
-        _request: &AdmissionRequest,
-        _view: &dyn View,
+        request: &AdmissionRequest,
+        view: &dyn View,
         _diagnostics: &mut Diagnostics,
     ) -> Result<(), ApiError> {
-        Ok(())
+        self.validate(request, view).await
     }
 
     /// Checks additional permissions. This step is synchronous so that the caller can hold the authorizer's lock.

@@ -5,8 +5,7 @@ mod certificate_signing;
 mod certificate_subject_restriction;
 pub(crate) mod cluster_addresses;
 mod cluster_trust_bundle_attest;
-mod default_ingress_class;
-mod default_storage_class;
+mod default_class;
 pub(crate) mod default_toleration_seconds;
 mod device_admin_access;
 mod limit_ranger;
@@ -40,8 +39,8 @@ pub fn built_in_plugins() -> Vec<Arc<dyn Plugin>> {
         Arc::new(pod_security::PodSecurity::default()),
         Arc::new(priority::Priority),
         Arc::new(default_toleration_seconds::DefaultTolerationSeconds::default()),
-        Arc::new(default_storage_class::DefaultStorageClass),
-        Arc::new(default_ingress_class::DefaultIngressClass),
+        Arc::new(default_class::STORAGE_CLASS),
+        Arc::new(default_class::INGRESS_CLASS),
         Arc::new(storage_object_in_use_protection::StorageObjectInUseProtection),
         Arc::new(persistent_volume_claim_resize::PersistentVolumeClaimResize),
         Arc::new(device_admin_access::DeviceAdminAccess),

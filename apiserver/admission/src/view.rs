@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::ApiError;
+use apimachinery::{ApiError, GroupResource};
 use async_trait::async_trait;
 use auth::Attributes;
 use serde_json::Value;
@@ -18,6 +18,12 @@ pub trait View: Send + Sync {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError>;
+
+    /// Returns an object of the core group, or a 404 error.
+    async fn require(&self, resource: &str, namespace: &str, name: &str) -> Result<Arc<Value>, ApiError> {
+        let found = self.get("", resource, namespace, name).await?;
+        found.ok_or_else(|| ApiError::not_found(&GroupResource::new("", resource), name))
+    }
 
     /// Like [`View::get`], for an object that a controller is about to create, such as a new namespace's
     /// default service account. An implementation may wait briefly before it returns `None`.

@@ -10,10 +10,6 @@ use crate::request::{AdmissionRequest, Operation};
 pub(super) struct CertificateApproval;
 
 impl Plugin for CertificateApproval {
-    fn name(&self) -> &str {
-        "CertificateApproval"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Update
             && request.is_resource(csr::GROUP, csr::RESOURCE)

@@ -11,10 +11,6 @@ use crate::request::{AdmissionRequest, Operation};
 pub(super) struct CertificateSigning;
 
 impl Plugin for CertificateSigning {
-    fn name(&self) -> &str {
-        "CertificateSigning"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Update
             && request.is_resource(csr::GROUP, csr::RESOURCE)

@@ -7,7 +7,6 @@ use auth::MASTERS;
 use resources::json::text;
 
 use crate::csr;
-use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
@@ -18,20 +17,11 @@ pub(super) struct CertificateSubjectRestriction;
 
 #[async_trait]
 impl Plugin for CertificateSubjectRestriction {
-    fn name(&self) -> &str {
-        "CertificateSubjectRestriction"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Create && request.is(csr::GROUP, csr::RESOURCE)
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        _view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, _view: &dyn View) -> Result<(), ApiError> {
         let Some(object) = &request.object else { return Ok(()) };
         if object["spec"]["signerName"] != CLIENT_SIGNER {
             return Ok(());

@@ -14,7 +14,6 @@ use async_trait::async_trait;
 use resources::json::{items, text};
 use serde_json::Value;
 
-use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
 use crate::request::AdmissionRequest;
 use crate::view::View;
@@ -31,20 +30,11 @@ pub struct ClusterAddresses {
 
 #[async_trait]
 impl Plugin for ClusterAddresses {
-    fn name(&self) -> &str {
-        "ClusterAddresses"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.is("", "services") || (request.is_resource("", "pods") && request.subresource == "status")
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         if request.is("", "services") {
             return self.check_external_ips(request);
         }

@@ -12,10 +12,6 @@ use crate::request::{AdmissionRequest, Operation};
 pub(super) struct ClusterTrustBundleAttest;
 
 impl Plugin for ClusterTrustBundleAttest {
-    fn name(&self) -> &str {
-        "ClusterTrustBundleAttest"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         matches!(request.operation, Operation::Create | Operation::Update)
             && request.is(csr::GROUP, "clustertrustbundles")

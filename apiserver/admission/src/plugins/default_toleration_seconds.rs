@@ -25,10 +25,6 @@ pub struct DefaultTolerationSeconds {
 
 #[async_trait]
 impl Plugin for DefaultTolerationSeconds {
-    fn name(&self) -> &str {
-        "DefaultTolerationSeconds"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         matches!(request.operation, Operation::Create | Operation::Update) && request.is("", "pods")
     }

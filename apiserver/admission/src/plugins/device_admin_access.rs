@@ -6,7 +6,6 @@ use async_trait::async_trait;
 use resources::json::items;
 use serde_json::Value;
 
-use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
 use crate::request::AdmissionRequest;
 use crate::view::View;
@@ -17,22 +16,13 @@ pub(super) struct DeviceAdminAccess;
 
 #[async_trait]
 impl Plugin for DeviceAdminAccess {
-    fn name(&self) -> &str {
-        "DeviceAdminAccess"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         ["resourceclaims", "resourceclaimtemplates"]
             .iter()
             .any(|resource| request.is_resource("resource.k8s.io", resource))
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let find = if request.subresource == "status" { granted } else { requested };
         let Some(new) = &request.object else { return Ok(()) };
         let Some(path) = find(new) else { return Ok(()) };

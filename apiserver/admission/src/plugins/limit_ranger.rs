@@ -12,7 +12,6 @@ use resources::view::{PodSpecView, RequirementsView};
 use resources::{ResourceList, Section};
 use serde_json::{Value, json};
 
-use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
@@ -23,10 +22,6 @@ pub(super) struct LimitRanger;
 
 #[async_trait]
 impl Plugin for LimitRanger {
-    fn name(&self) -> &str {
-        "LimitRanger"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.is_resource("", "pods") || request.is("", "persistentvolumeclaims")
     }
@@ -63,12 +58,7 @@ impl Plugin for LimitRanger {
         Ok(())
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let rechecks_pod = request.is_resource("", "pods") && request.subresource == "resize";
         let checks_pod = (request.operation == Operation::Create && request.is("", "pods")) || rechecks_pod;
         let writes_claim = matches!(request.operation, Operation::Create | Operation::Update)

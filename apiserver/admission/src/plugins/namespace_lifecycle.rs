@@ -17,10 +17,6 @@ pub(super) struct NamespaceLifecycle;
 
 #[async_trait]
 impl Plugin for NamespaceLifecycle {
-    fn name(&self) -> &str {
-        "NamespaceLifecycle"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         !request.namespace.is_empty() || request.is_resource("", "namespaces")
     }

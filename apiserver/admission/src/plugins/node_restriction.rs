@@ -8,14 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use apimachinery::status::quote;
-use apimachinery::{ApiError, GroupResource, object};
+use apimachinery::{ApiError, object};
 use async_trait::async_trait;
 use auth::{Attributes, ResourceTarget, Target};
 use resources::json::{items, text};
 use serde_json::Value;
 
 use crate::csr;
-use crate::diagnostics::Diagnostics;
 use crate::json::{MIRROR, is_mirror};
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
@@ -72,20 +71,11 @@ pub(super) struct NodeRestriction;
 
 #[async_trait]
 impl Plugin for NodeRestriction {
-    fn name(&self) -> &str {
-        "NodeRestriction"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.user.in_group(auth::NODES) && request.user.name.starts_with(auth::NODE_USER_PREFIX)
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let Some(node) = request.user.node_name() else {
             let message = format!("could not determine node from user {}", quote(&request.user.name));
             return Err(request.forbidden(message));
@@ -116,15 +106,10 @@ async fn pod(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<
     let node_text = quote(node);
     match request.operation {
         Operation::Create => mirror_pod(request, node, view).await,
-        Operation::Delete => {
-            let Some(stored) = stored_pod(request, &request.name, view).await? else {
-                return Err(ApiError::not_found(&GroupResource::new("", "pods"), &request.name));
-            };
-            check_own_pod(request, node, &stored, "delete pods")
-        }
-        operation => Err(request.forbidden(format_args!(
-            "unexpected operation {}, node {node_text} can only create and delete mirror pods",
-            quote(&format!("{operation:?}").to_ascii_uppercase())
+        Operation::Delete => check_removal(request, node, &request.name, "delete pods", view).await,
+        _ => Err(request.forbidden(format_args!(
+            "{}, node {node_text} can only create and delete mirror pods",
+            unexpected_operation(request)
         ))),
     }
 }
@@ -139,35 +124,26 @@ async fn mirror_pod(request: &AdmissionRequest, node: &str, view: &dyn View) -> 
         )));
     }
     if text(&pod["spec"]["nodeName"]) != node {
-        let message = format!("node {node_text} can only create pods with spec.nodeName set to itself");
-        return Err(request.forbidden(message));
+        return refuse(request, "can only create pods with spec.nodeName set to itself");
     }
     let owner = match items(&pod["metadata"]["ownerReferences"]) {
         [] => &Value::Null,
         [owner] => owner,
         _ => {
-            let message =
-                format!("node {node_text} can only create pods with a single owner reference set to itself");
-            return Err(request.forbidden(message));
+            return refuse(request, "can only create pods with a single owner reference set to itself");
         }
     };
     if owner["apiVersion"] != "v1" || owner["kind"] != "Node" || owner["name"] != node {
-        let message = format!("node {node_text} can only create pods with an owner reference set to itself");
-        return Err(request.forbidden(message));
+        return refuse(request, "can only create pods with an owner reference set to itself");
     }
     // Without a controller, a workload with a matching selector could adopt the pod.
     if owner["controller"] != true {
-        let message =
-            format!("node {node_text} can only create pods with a controller owner reference set to itself");
-        return Err(request.forbidden(message));
+        return refuse(request, "can only create pods with a controller owner reference set to itself");
     }
     if owner["blockOwnerDeletion"] == true {
-        let message = format!("node {node_text} must not set blockOwnerDeletion on an owner reference");
-        return Err(request.forbidden(message));
+        return refuse(request, "must not set blockOwnerDeletion on an owner reference");
     }
-    let Some(stored) = view.get("", "nodes", "", node).await? else {
-        return Err(ApiError::not_found(&GroupResource::new("", "nodes"), node));
-    };
+    let stored = view.require("nodes", "", node).await?;
     let (given, actual) = (text(&owner["uid"]), object::uid(&stored));
     if given != actual {
         return Err(
@@ -175,8 +151,7 @@ async fn mirror_pod(request: &AdmissionRequest, node: &str, view: &dyn View) -> 
         );
     }
     if let Some(what) = referenced_resource(pod) {
-        let message = format!("node {node_text} can not create pods that reference {what}");
-        return Err(request.forbidden(message));
+        return refuse(request, &format!("can not create pods that reference {what}"));
     }
     Ok(())
 }
@@ -207,18 +182,14 @@ fn is_same(a: &Value, b: &Value) -> bool {
 }
 
 fn pod_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
-    let node_text = quote(node);
     if request.operation != Operation::Update {
-        return Err(request.forbidden(format_args!(
-            "unexpected operation {}",
-            quote(&format!("{:?}", request.operation).to_ascii_uppercase())
-        )));
+        return Err(request.forbidden(unexpected_operation(request)));
     }
     let Some(stored) = &request.old_object else { return Ok(()) };
     check_own_pod(request, node, stored, "update pod status for pods")?;
     for (part, field, what) in FIXED_POD_FIELDS {
         if request.object.as_ref().is_some_and(|new| !is_same(&new[part][field], &stored[part][field])) {
-            return Err(request.forbidden(format_args!("node {node_text} cannot update {what}")));
+            return refuse(request, &format!("cannot update {what}"));
         }
     }
     Ok(())
@@ -226,8 +197,7 @@ fn pod_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
 
 fn claim_status(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
     let (Some(new), Some(old)) = (&request.object, request.old_object.as_deref()) else {
-        let operation = format!("{:?}", request.operation).to_ascii_uppercase();
-        return Err(request.forbidden(format_args!("unexpected operation {}", quote(&operation))));
+        return Err(request.forbidden(unexpected_operation(request)));
     };
     for part in ["metadata", "spec", "status"] {
         let fields = [new, old].into_iter().filter_map(|claim| claim[part].as_object());
@@ -277,22 +247,32 @@ fn signing_request(request: &AdmissionRequest, node: &str) -> Result<(), ApiErro
 async fn eviction(request: &AdmissionRequest, node: &str, view: &dyn View) -> Result<(), ApiError> {
     let named = request.object.as_ref().map(object::name).unwrap_or_default();
     let name = if request.name.is_empty() { named } else { &request.name };
-    let Some(stored) = stored_pod(request, name, view).await? else {
-        return Err(ApiError::not_found(&GroupResource::new("", "pods"), name));
-    };
-    check_own_pod(request, node, &stored, "evict pods")
+    check_removal(request, node, name, "evict pods", view).await
 }
 
-/// Returns the pod that a deletion applies to. The request's own copy is the one that its transaction compares.
-async fn stored_pod(
+/// Checks the pod that a deletion applies to. The request's own copy is the one that its transaction compares.
+async fn check_removal(
     request: &AdmissionRequest,
+    node: &str,
     name: &str,
+    action: &str,
     view: &dyn View,
-) -> Result<Option<Arc<Value>>, ApiError> {
-    match &request.old_object {
-        Some(stored) => Ok(Some(Arc::clone(stored))),
-        None => view.get("", "pods", &request.namespace, name).await,
-    }
+) -> Result<(), ApiError> {
+    let stored = match &request.old_object {
+        Some(stored) => Arc::clone(stored),
+        None => view.require("pods", &request.namespace, name).await?,
+    };
+    check_own_pod(request, node, &stored, action)
+}
+
+/// Rejects the request with a sentence about the node that sent it.
+fn refuse(request: &AdmissionRequest, predicate: &str) -> Result<(), ApiError> {
+    let node = quote(request.user.node_name().unwrap_or_default());
+    Err(request.forbidden(format_args!("node {node} {predicate}")))
+}
+
+fn unexpected_operation(request: &AdmissionRequest) -> String {
+    format!("unexpected operation \"{}\"", format!("{:?}", request.operation).to_ascii_uppercase())
 }
 
 fn check_own_pod(
@@ -304,60 +284,48 @@ fn check_own_pod(
     if text(&stored["spec"]["nodeName"]) == node {
         return Ok(());
     }
-    let message = format!("node {} can only {action} with spec.nodeName set to itself", quote(node));
-    Err(request.forbidden(message))
+    refuse(request, &format!("can only {action} with spec.nodeName set to itself"))
 }
 
 fn check_own_node(request: &AdmissionRequest, node: &str) -> Result<(), ApiError> {
     let named = request.object.as_ref().map(object::name).unwrap_or_default();
     let name = if request.operation == Operation::Create { named } else { &request.name };
     if name != node {
-        let message = format!("node {} is not allowed to modify node {}", quote(node), quote(name));
-        return Err(request.forbidden(message));
+        return refuse(request, &format!("is not allowed to modify node {}", quote(name)));
     }
     let Some(new) = &request.object else { return Ok(()) };
     // Upstream allows this. Other nodes route the CIDR to this one, so only the allocator may choose it.
     let stored = request.old_object.as_deref().unwrap_or(&Value::Null);
     if ["podCIDR", "podCIDRs"].iter().any(|field| !is_same(&new["spec"][field], &stored["spec"][field])) {
-        return Err(
-            request.forbidden(format_args!("node {} is not allowed to set spec.podCIDR", quote(node)))
-        );
+        return refuse(request, "is not allowed to set spec.podCIDR");
     }
     let source = &new["spec"]["configSource"];
     match (request.operation, request.old_object.as_deref()) {
         (Operation::Create, _) => {
             if !source.is_null() {
-                let message =
-                    format!("node {} is not allowed to create pods with a non-nil configSource", quote(node));
-                return Err(request.forbidden(message));
+                return refuse(request, "is not allowed to create pods with a non-nil configSource");
             }
             let forbidden = forbidden_labels(new, &Value::Null);
             if !forbidden.is_empty() {
-                return Err(request.forbidden(format_args!(
-                    "node {} is not allowed to set the following labels: {forbidden}",
-                    quote(node)
-                )));
+                return refuse(request, &format!("is not allowed to set the following labels: {forbidden}"));
             }
         }
         (Operation::Update, Some(old)) => {
             if !source.is_null() && *source != old["spec"]["configSource"] {
-                return Err(request.forbidden(format_args!(
-                    "node {} is not allowed to update configSource to a new non-nil configSource",
-                    quote(node)
-                )));
+                return refuse(
+                    request,
+                    "is not allowed to update configSource to a new non-nil configSource",
+                );
             }
             if items(&new["spec"]["taints"]) != items(&old["spec"]["taints"]) {
-                let message = format!("node {} is not allowed to modify taints", quote(node));
-                return Err(request.forbidden(message));
+                return refuse(request, "is not allowed to modify taints");
             }
             if items(&new["metadata"]["ownerReferences"]) != items(&old["metadata"]["ownerReferences"]) {
-                let message = format!("node {} is not allowed to modify ownerReferences", quote(node));
-                return Err(request.forbidden(message));
+                return refuse(request, "is not allowed to modify ownerReferences");
             }
             let forbidden = forbidden_labels(new, old);
             if !forbidden.is_empty() {
-                let message = format!("node {} is not allowed to modify labels: {forbidden}", quote(node));
-                return Err(request.forbidden(message));
+                return refuse(request, &format!("is not allowed to modify labels: {forbidden}"));
             }
         }
         _ => {}
@@ -400,9 +368,7 @@ async fn token(request: &AdmissionRequest, node: &str, view: &dyn View) -> Resul
         return Err(request.forbidden("node requested token with a pod binding without a uid"));
     }
     let name = text(&bound["name"]);
-    let Some(pod) = view.get("", "pods", &request.namespace, name).await? else {
-        return Err(ApiError::not_found(&GroupResource::new("", "pods"), name));
-    };
+    let pod = view.require("pods", &request.namespace, name).await?;
     if object::uid(&pod) != uid {
         return Err(request.forbidden(format_args!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have \

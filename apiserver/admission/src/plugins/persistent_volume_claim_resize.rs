@@ -5,7 +5,6 @@ use apimachinery::ApiError;
 use async_trait::async_trait;
 use resources::json::claim;
 
-use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
@@ -14,20 +13,11 @@ pub(super) struct PersistentVolumeClaimResize;
 
 #[async_trait]
 impl Plugin for PersistentVolumeClaimResize {
-    fn name(&self) -> &str {
-        "PersistentVolumeClaimResize"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Update && request.is("", "persistentvolumeclaims")
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let (Some(new), Some(old)) = (&request.object, &request.old_object) else {
             return Ok(());
         };

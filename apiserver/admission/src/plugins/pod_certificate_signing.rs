@@ -18,10 +18,6 @@ const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
 pub(super) struct PodCertificateSigning;
 
 impl Plugin for PodCertificateSigning {
-    fn name(&self) -> &str {
-        "PodCertificateSigning"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.is_resource(csr::GROUP, "podcertificaterequests") && request.subresource == "status"
     }

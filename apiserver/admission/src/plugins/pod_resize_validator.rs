@@ -8,7 +8,6 @@ use resources::json::{JsonPodSpec, resource_list, text};
 use resources::{ResourceList, Section};
 use serde_json::Value;
 
-use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
 use crate::request::AdmissionRequest;
 use crate::view::View;
@@ -17,20 +16,11 @@ pub(super) struct PodResizeValidator;
 
 #[async_trait]
 impl Plugin for PodResizeValidator {
-    fn name(&self) -> &str {
-        "PodResizeValidator"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.is_resource("", "pods") && request.subresource == "resize"
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let (Some(new), Some(old)) = (&request.object, &request.old_object) else { return Ok(()) };
         let name = text(&new["spec"]["nodeName"]);
         if name.is_empty() || new["metadata"]["generation"] == old["metadata"]["generation"] {

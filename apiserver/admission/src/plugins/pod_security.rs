@@ -36,10 +36,6 @@ pub(crate) struct PodSecurity(pub(crate) PodSecurityConfig);
 
 #[async_trait]
 impl Plugin for PodSecurity {
-    fn name(&self) -> &str {
-        "PodSecurity"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         matches!(request.operation, Operation::Create | Operation::Update)
             && (request.is("", "namespaces")
@@ -47,7 +43,7 @@ impl Plugin for PodSecurity {
                 || request.object.as_ref().is_some_and(|object| template(request, object).is_some()))
     }
 
-    async fn validate(
+    async fn validate_with_diagnostics(
         &self,
         request: &AdmissionRequest,
         view: &dyn View,

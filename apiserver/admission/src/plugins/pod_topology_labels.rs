@@ -14,10 +14,6 @@ pub(super) struct PodTopologyLabels;
 
 #[async_trait]
 impl Plugin for PodTopologyLabels {
-    fn name(&self) -> &str {
-        "PodTopologyLabels"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         // For the `binding` subresource the object is the pod with `nodeName` already set.
         request.operation == Operation::Create

@@ -6,7 +6,6 @@ use async_trait::async_trait;
 use resources::json::text;
 use serde_json::{Value, json};
 
-use crate::diagnostics::Diagnostics;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
 use crate::view::View;
@@ -46,10 +45,6 @@ pub(super) struct Priority;
 
 #[async_trait]
 impl Plugin for Priority {
-    fn name(&self) -> &str {
-        "Priority"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.is("", "pods") || request.is(GROUP, RESOURCE)
     }
@@ -98,12 +93,7 @@ impl Plugin for Priority {
         Ok(())
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let Some(class) = request.object_of(GROUP, RESOURCE) else { return Ok(()) };
         if class["globalDefault"] != true {
             return Ok(());

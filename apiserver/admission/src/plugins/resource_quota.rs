@@ -45,10 +45,6 @@ pub(super) struct ResourceQuota;
 
 #[async_trait]
 impl Plugin for ResourceQuota {
-    fn name(&self) -> &str {
-        "ResourceQuota"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Update
             && request.is_resource("", "resourcequotas")

@@ -8,7 +8,6 @@ use async_trait::async_trait;
 use resources::json::{items, text};
 use serde_json::{Value, json};
 
-use crate::diagnostics::Diagnostics;
 use crate::json::array_mut;
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
@@ -18,10 +17,6 @@ pub(super) struct RuntimeClass;
 
 #[async_trait]
 impl Plugin for RuntimeClass {
-    fn name(&self) -> &str {
-        "RuntimeClass"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Create && request.is("", "pods")
     }
@@ -66,12 +61,7 @@ impl Plugin for RuntimeClass {
         Ok(())
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let class = class_of(request, view).await?;
         let Some(pod) = &request.object else {
             return Ok(());

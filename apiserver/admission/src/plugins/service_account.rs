@@ -7,7 +7,6 @@ use async_trait::async_trait;
 use resources::json::{items, items_mut, text};
 use serde_json::{Value, json};
 
-use crate::diagnostics::Diagnostics;
 use crate::json::{array_mut, is_mirror};
 use crate::plugin::Plugin;
 use crate::request::{AdmissionRequest, Operation};
@@ -24,10 +23,6 @@ pub(super) struct ServiceAccount;
 
 #[async_trait]
 impl Plugin for ServiceAccount {
-    fn name(&self) -> &str {
-        "ServiceAccount"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Create && request.is("", "pods")
     }
@@ -56,12 +51,7 @@ impl Plugin for ServiceAccount {
         Ok(())
     }
 
-    async fn validate(
-        &self,
-        request: &AdmissionRequest,
-        view: &dyn View,
-        _diagnostics: &mut Diagnostics,
-    ) -> Result<(), ApiError> {
+    async fn validate(&self, request: &AdmissionRequest, view: &dyn View) -> Result<(), ApiError> {
         let Some(pod) = &request.object else { return Ok(()) };
         if !is_mirror(pod) {
             return account_of(request, view).await.map(|_| ());

@@ -19,10 +19,6 @@ pub(super) struct StorageObjectInUseProtection;
 
 #[async_trait]
 impl Plugin for StorageObjectInUseProtection {
-    fn name(&self) -> &str {
-        "StorageObjectInUseProtection"
-    }
-
     fn handles(&self, request: &AdmissionRequest) -> bool {
         request.operation == Operation::Create
             && FINALIZERS.iter().any(|(group, resource, _)| request.is(group, resource))
