@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admission::View;
 use apimachinery::ApiError;
 use async_trait::async_trait;
 use auth::{LookupError, ObjectLookup};
@@ -48,25 +49,6 @@ impl RegistryLookup {
         }
         Ok(objects)
     }
-
-    async fn find(
-        &self,
-        group: &str,
-        resource: &str,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Option<Arc<Value>>, ApiError> {
-        let catalog = self.registry.catalog().snapshot();
-        let Some(kind) = catalog.stored_kind(group, resource) else { return Ok(None) };
-        for at in [ReadAt::Any, ReadAt::Newest] {
-            match self.registry.get(kind, namespace, name, at).await {
-                Ok(stored) => return self.cache.decode(kind, &stored).await.map(Some),
-                Err(error) if error.code == 404 => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(None)
-    }
 }
 
 /// Cache of recently decoded objects. Admitting one Pod looks up its Namespace, ServiceAccount and Node
@@ -108,12 +90,12 @@ impl ObjectLookup for RegistryLookup {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<Value>>, LookupError> {
-        self.find(group, resource, namespace, name).await.map_err(|error| LookupError(error.message))
+        self.get(group, resource, namespace, name).await.map_err(|error| LookupError(error.message))
     }
 }
 
 #[async_trait]
-impl admission::View for RegistryLookup {
+impl View for RegistryLookup {
     async fn get(
         &self,
         group: &str,
@@ -121,7 +103,16 @@ impl admission::View for RegistryLookup {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
-        self.find(group, resource, namespace, name).await
+        let catalog = self.registry.catalog().snapshot();
+        let Some(kind) = catalog.stored_kind(group, resource) else { return Ok(None) };
+        for at in [ReadAt::Any, ReadAt::Newest] {
+            match self.registry.get(kind, namespace, name, at).await {
+                Ok(stored) => return self.cache.decode(kind, &stored).await.map(Some),
+                Err(error) if error.code == 404 => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
     async fn get_or_wait(
@@ -132,12 +123,12 @@ impl admission::View for RegistryLookup {
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
         for _ in 1..WAIT_ATTEMPTS {
-            if let Some(found) = self.find(group, resource, namespace, name).await? {
+            if let Some(found) = self.get(group, resource, namespace, name).await? {
                 return Ok(Some(found));
             }
             tokio::time::sleep(WAIT_INTERVAL).await;
         }
-        self.find(group, resource, namespace, name).await
+        self.get(group, resource, namespace, name).await
     }
 
     async fn list(&self, group: &str, resource: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {

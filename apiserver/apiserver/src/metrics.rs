@@ -139,11 +139,7 @@ impl Metrics {
             ("xebec_store_quota_bytes", "The use at which the store is full"),
         ]
         .map(|(name, help)| registered(&mut registry, name, help, Gauge::default()));
-        let mut counter = |name: &str, help: &str| {
-            let counter: Counter = Counter::default();
-            registry.register(name, help, counter.clone());
-            counter
-        };
+        let mut counter = |name, help| registered(&mut registry, name, help, Counter::default());
         let panics = counter("apiserver_request_panics", "Requests whose handler panicked");
         let audit_errors = counter("apiserver_audit_error", "Audit events that were dropped");
         let watch_events = counter("apiserver_watch_events", "Watch events sent");

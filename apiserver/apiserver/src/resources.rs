@@ -91,12 +91,16 @@ pub(crate) fn builtin() -> ResourceTable {
     table.on_subresource(CORE, "nodes", "proxy", handler!(proxy::node));
     table.on_subresource(CORE, "serviceaccounts", "token", handler!(service_account_token::create));
 
-    table.on_create(AUTHN, "selfsubjectreviews", handler!(reviews::self_subject));
-    table.on_create(AUTHN, "tokenreviews", handler!(reviews::token));
-    table.on_create(AUTHZ, "localsubjectaccessreviews", handler!(reviews::local_subject_access));
-    table.on_create(AUTHZ, "selfsubjectaccessreviews", handler!(reviews::self_subject_access));
-    table.on_create(AUTHZ, "selfsubjectrulesreviews", handler!(reviews::self_subject_rules));
-    table.on_create(AUTHZ, "subjectaccessreviews", handler!(reviews::subject_access));
+    for (group, resource) in [
+        (AUTHN, "selfsubjectreviews"),
+        (AUTHN, "tokenreviews"),
+        (AUTHZ, "localsubjectaccessreviews"),
+        (AUTHZ, "selfsubjectaccessreviews"),
+        (AUTHZ, "selfsubjectrulesreviews"),
+        (AUTHZ, "subjectaccessreviews"),
+    ] {
+        table.on_create(group, resource, handler!(reviews::create));
+    }
 
     table.entry("certificates.k8s.io", "certificatesigningrequests").policy.mutate =
         Some(certificate_signing_request::mutate);

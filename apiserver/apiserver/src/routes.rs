@@ -7,7 +7,7 @@ use apimachinery::{ApiError, GroupVersion};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
-use axum::routing::{get, post};
+use axum::routing::{MethodRouter, get, post};
 use endpoints::leader::LEADER_PATH;
 use endpoints::pressure::{CONSUMERS_MAX, Consumer, Pressure, Space};
 use endpoints::status::{Member, Replica, STATUS_PATH, Status};
@@ -68,11 +68,11 @@ pub(crate) fn router(
     router
         .route("/", get(paths))
         .route("/livez", get(livez))
-        .route("/livez/{*check}", get(livez_check))
-        .route("/readyz", get(readyz))
-        .route("/readyz/{*check}", get(readyz_check))
-        .route("/healthz", get(healthz))
-        .route("/healthz/{*check}", get(healthz_check))
+        .route("/livez/{*check}", probe_route(Probe::Live))
+        .route("/readyz", probe_route(Probe::Ready))
+        .route("/readyz/{*check}", probe_route(Probe::Ready))
+        .route("/healthz", probe_route(Probe::Health))
+        .route("/healthz/{*check}", probe_route(Probe::Health))
         .route("/version", get(version))
         .route("/version/", get(version))
         .route("/metrics", get(metrics))
@@ -176,36 +176,12 @@ async fn livez(State(server): Shared, RawQuery(query): RawQuery) -> Response<Bod
     response
 }
 
-async fn livez_check(
-    State(server): Shared,
-    Path(check): Path<String>,
-    RawQuery(query): RawQuery,
-) -> Response<Body> {
-    health::serve(&server.readiness, Probe::Live, Some(&check), &query.unwrap_or_default()).await
-}
-
-async fn readyz(State(server): Shared, RawQuery(query): RawQuery) -> Response<Body> {
-    health::serve(&server.readiness, Probe::Ready, None, &query.unwrap_or_default()).await
-}
-
-async fn readyz_check(
-    State(server): Shared,
-    Path(check): Path<String>,
-    RawQuery(query): RawQuery,
-) -> Response<Body> {
-    health::serve(&server.readiness, Probe::Ready, Some(&check), &query.unwrap_or_default()).await
-}
-
-async fn healthz(State(server): Shared, RawQuery(query): RawQuery) -> Response<Body> {
-    health::serve(&server.readiness, Probe::Health, None, &query.unwrap_or_default()).await
-}
-
-async fn healthz_check(
-    State(server): Shared,
-    Path(check): Path<String>,
-    RawQuery(query): RawQuery,
-) -> Response<Body> {
-    health::serve(&server.readiness, Probe::Health, Some(&check), &query.unwrap_or_default()).await
+/// Serves all checks of a probe, or the one that the path names.
+fn probe_route(probe: Probe) -> MethodRouter<RouterState> {
+    get(move |State(server): Shared, check: Option<Path<String>>, RawQuery(query): RawQuery| async move {
+        let check = check.as_ref().map(|Path(name)| name.as_str());
+        health::serve(&server.readiness, probe, check, &query.unwrap_or_default()).await
+    })
 }
 
 async fn version(headers: HeaderMap) -> Response<Body> {

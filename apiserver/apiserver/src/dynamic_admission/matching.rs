@@ -6,7 +6,7 @@ use std::sync::Arc;
 use admission::{AdmissionRequest, Operation, View};
 use apimachinery::json::{items, strings};
 use apimachinery::selector::{LabelSelector, SelectorError};
-use apimachinery::{ApiError, GroupResource, GroupVersionKind, GroupVersionResource, decode, object};
+use apimachinery::{ApiError, GroupVersionKind, GroupVersionResource, decode, object};
 use kinds::Kind;
 use serde_json::{Value, json};
 
@@ -117,10 +117,8 @@ impl Matcher {
         if let Some(namespace) = request.object_of("", "namespaces") {
             return Ok(selector.matches_object(namespace));
         }
-        match context.server.lookup.get("", "namespaces", "", &request.namespace).await? {
-            Some(namespace) => Ok(selector.matches_object(&namespace)),
-            None => Err(ApiError::not_found(&GroupResource::new("", "namespaces"), &request.namespace)),
-        }
+        let namespace = context.server.lookup.require("namespaces", "", &request.namespace).await?;
+        Ok(selector.matches_object(&namespace))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Authorization filter.
 
 use apimachinery::ApiError;
-use auth::{Attributes, ResourceTarget, Target, UserInfo};
+use auth::{Attributes, Target, UserInfo};
 use http::HeaderMap;
 use http::header::UPGRADE;
 
@@ -21,15 +21,7 @@ pub(super) async fn authorize(
     audit_context: &mut AuditContext,
 ) -> Result<(), ApiError> {
     let target = if info.is_resource {
-        Target::Resource(ResourceTarget {
-            group: &info.group,
-            version: &info.version,
-            resource: &info.resource,
-            subresource: &info.subresource,
-            namespace: &info.namespace,
-            name: &info.name,
-            field_selector: query.get("fieldSelector").unwrap_or_default(),
-        })
+        info.target(query.get("fieldSelector").unwrap_or_default())
     } else {
         if auth::is_open_to_anonymous(&info.path) {
             return Ok(());

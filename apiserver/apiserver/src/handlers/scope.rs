@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use admission::Operation;
 use apimachinery::{ApiError, object};
-use auth::{Attributes, Authorizer, ResourceTarget, Target};
+use auth::{Attributes, Authorizer};
 use kinds::Kind;
 use registry::{ReadAt, RequestContext};
 use serde_json::Value;
@@ -97,17 +97,7 @@ impl ResourceRequest<'_> {
 
     /// Checks that the user also has `verb` on the target of this request.
     pub(crate) async fn authorize(&self, verb: &str) -> Result<(), ApiError> {
-        let info = &self.call.info;
-        let target = Target::Resource(ResourceTarget {
-            group: &info.group,
-            version: &info.version,
-            resource: &info.resource,
-            subresource: &info.subresource,
-            namespace: &info.namespace,
-            name: &info.name,
-            field_selector: "",
-        });
-        let attributes = Attributes { user: &self.call.user, verb, target };
+        let attributes = Attributes { user: &self.call.user, verb, target: self.call.info.target("") };
         let decision = self.server.authorize(&attributes).await;
         if decision.allowed() { Ok(()) } else { Err(auth::forbidden(&attributes, decision.reason())) }
     }

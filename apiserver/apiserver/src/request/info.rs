@@ -2,6 +2,7 @@
 //! `k8s.io/apiserver/pkg/endpoints/request`.
 
 use apimachinery::selector::FieldSelector;
+use auth::{ResourceTarget, Target};
 use endpoints::leader::{LEADER_PATH, WATCH_QUERY};
 use http::Method;
 
@@ -42,6 +43,14 @@ pub struct RequestInfo {
 }
 
 impl RequestInfo {
+    /// Returns the target of a resource request, for authorization.
+    pub(crate) fn target<'a>(&'a self, field_selector: &'a str) -> Target<'a> {
+        let RequestInfo { group, version, resource, subresource, namespace, name, .. } = self;
+        let target =
+            ResourceTarget { group, version, resource, subresource, namespace, name, field_selector };
+        Target::Resource(target)
+    }
+
     /// Parses a request line. `query` is the raw query.
     pub fn parse(method: &Method, path: &str, query: &str) -> RequestInfo {
         let mut info = RequestInfo {

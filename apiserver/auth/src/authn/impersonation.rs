@@ -72,42 +72,24 @@ impl Impersonation {
             Err(forbidden(&attributes, decision.reason()))
         };
         let account = self.user.strip_prefix(SERVICE_ACCOUNT_PREFIX).and_then(|rest| rest.split_once(':'));
-        let version = "v1";
-        match account {
-            Some((namespace, name)) => check(ResourceTarget {
-                version,
-                resource: "serviceaccounts",
-                namespace,
-                name,
-                ..Default::default()
-            })?,
-            None => {
-                check(ResourceTarget { version, resource: "users", name: &self.user, ..Default::default() })?;
+        let core = ResourceTarget { version: "v1", ..Default::default() };
+        let authentication = ResourceTarget { group: AUTHENTICATION, ..core };
+        check(match account {
+            Some((namespace, name)) => {
+                ResourceTarget { resource: "serviceaccounts", namespace, name, ..core }
             }
-        }
+            None => ResourceTarget { resource: "users", name: &self.user, ..core },
+        })?;
         for name in &self.groups {
-            check(ResourceTarget { version, resource: "groups", name, ..Default::default() })?;
+            check(ResourceTarget { resource: "groups", name, ..core })?;
         }
         for (key, values) in &self.extra {
             for name in values {
-                check(ResourceTarget {
-                    group: AUTHENTICATION,
-                    version,
-                    resource: "userextras",
-                    subresource: key,
-                    name,
-                    ..Default::default()
-                })?;
+                check(ResourceTarget { resource: "userextras", subresource: key, name, ..authentication })?;
             }
         }
         if !self.uid.is_empty() {
-            check(ResourceTarget {
-                group: AUTHENTICATION,
-                version,
-                resource: "uids",
-                name: &self.uid,
-                ..Default::default()
-            })?;
+            check(ResourceTarget { resource: "uids", name: &self.uid, ..authentication })?;
         }
         Ok(self.user_after(account))
     }

@@ -1,7 +1,7 @@
 //! Runs the expressions of one invocation of a policy.
 
 use admission::{AdmissionRequest, View};
-use apimachinery::{ApiError, GroupResource};
+use apimachinery::ApiError;
 use cel::{Bindings, Budget, Output};
 use kinds::Expression;
 use serde_json::Value;
@@ -20,9 +20,7 @@ pub(super) async fn evaluate<T>(
 ) -> Result<T, ApiError> {
     let mut namespace = None;
     if !request.namespace.is_empty() && !request.is_resource("", "namespaces") {
-        let found = context.server.lookup.get("", "namespaces", "", &request.namespace).await?;
-        let missing = || ApiError::not_found(&GroupResource::new("", "namespaces"), &request.namespace);
-        namespace = Some(found.ok_or_else(missing)?);
+        namespace = Some(context.server.lookup.require("namespaces", "", &request.namespace).await?);
     }
     let activation = Activation::new(context, request, &invocation.found).await?;
     let bound = |activation: &Activation| work(&Evaluator::new(activation, invocation, namespace.as_deref()));
