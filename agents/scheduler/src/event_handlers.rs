@@ -4,11 +4,12 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use client::informer::{DynamicInformer, Kind};
 use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod};
 use client::kube::ResourceExt;
 use client::pod_resources::effective_requests;
 use client::volume_claims::claim_names;
-use client::{Change, ObjectKey, Workqueue};
+use client::{Change, Informer, Informers, ObjectKey, Workqueue};
 use component_base::Backoff;
 use parking_lot::Mutex;
 
@@ -46,7 +47,7 @@ pub(crate) struct LeaderState {
 pub(crate) type Slot = Arc<Mutex<Weak<Mutex<LeaderState>>>>;
 
 /// Returns an event handler that calls `handle` if this master holds the lease.
-pub(crate) fn handler<K: 'static>(
+fn handler<K: 'static>(
     slot: Slot,
     handle: fn(&mut LeaderState, &Change<K>),
 ) -> impl Fn(&Change<K>) + Send + Sync + 'static {
@@ -55,6 +56,31 @@ pub(crate) fn handler<K: 'static>(
         if let Some(state) = state {
             handle(&mut state.lock(), change);
         }
+    }
+}
+
+/// Provides the informers that the scheduler reads, so that a new leader can wait for all of them.
+pub(crate) struct Sources {
+    informers: Arc<Informers>,
+    pub(crate) slot: Slot,
+    used: Vec<DynamicInformer>,
+}
+
+impl Sources {
+    pub(crate) fn new(informers: Arc<Informers>) -> Sources {
+        Sources { informers, slot: Slot::default(), used: Vec::new() }
+    }
+
+    /// Returns the informer of a kind, whose changes go to `handle`.
+    pub(crate) fn watch<K: Kind>(&mut self, handle: fn(&mut LeaderState, &Change<K>)) -> Informer<K> {
+        let informer = self.informers.of();
+        informer.on_change(handler(self.slot.clone(), handle));
+        self.used.push(informer.to_dynamic());
+        informer
+    }
+
+    pub(crate) fn have_reached(&self, resource_version: u64) -> bool {
+        self.used.iter().all(|informer| informer.synced_version() >= resource_version)
     }
 }
 

@@ -9,7 +9,7 @@ use client::informer::{IndexValue, Kind};
 use client::k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, PersistentVolumeClaim, Pod};
 use client::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams};
-use client::kube::{self, Client, ResourceExt};
+use client::kube::{self, Client, Resource, ResourceExt};
 use client::resource_claims::ClaimError;
 use client::volume_claims::{SELECTED_NODE, annotation};
 use client::{
@@ -31,7 +31,7 @@ use crate::cache::Assumed;
 use crate::devices::binder::{DeviceBinder, DeviceCaches};
 use crate::devices::error::DeviceError;
 use crate::devices::filter::{Readiness, may_need_devices};
-use crate::event_handlers::{LeaderState, Queue, Queued, Slot, handler};
+use crate::event_handlers::{LeaderState, Queue, Queued, Sources};
 use crate::metrics;
 use crate::preemption::{NoPreemption, PREEMPTED, Preemption, preemption};
 use crate::snapshot::{ClusterView, NAME, nominated_node, priority};
@@ -74,25 +74,23 @@ struct Caches {
     storage: StorageCaches,
     devices: DeviceCaches,
     budgets: Informer<PodDisruptionBudget>,
+    sources: Arc<Sources>,
 }
 
 /// Runs the scheduler until the lease sender is dropped.
 pub async fn run(config: SchedulerConfig) {
+    let mut sources = Sources::new(config.informers.clone());
+    let pods = sources.watch(LeaderState::pod_changed);
     let caches = Caches {
-        nodes: config.informers.of(),
-        pods: config.informers.of(),
-        namespaces: config.informers.of(),
-        storage: StorageCaches::new(&config.informers),
-        devices: DeviceCaches::new(&config.informers),
-        budgets: config.informers.of(),
+        nodes: sources.watch(LeaderState::node_changed),
+        pods: pods.clone(),
+        namespaces: sources.watch(LeaderState::namespace_changed),
+        storage: StorageCaches::new(&mut sources),
+        devices: DeviceCaches::new(&mut sources, pods.clone()),
+        budgets: sources.watch(|_, _| {}),
+        sources: Arc::new(sources),
     };
-    let slot = Slot::default();
-    caches.nodes.on_change(handler(slot.clone(), LeaderState::node_changed));
-    caches.namespaces.on_change(handler(slot.clone(), LeaderState::namespace_changed));
-    caches.pods.on_change(handler(slot.clone(), LeaderState::pod_changed));
-    caches.storage.requeue_on_change(&slot);
-    caches.devices.requeue_on_change(&slot);
-    let (pods, lease) = (caches.pods.clone(), config.lease.clone());
+    let lease = config.lease.clone();
     pods.add_index(&metrics::PENDING_PODS);
     let _scrape_hook = client::metrics::before_scrape(move || {
         let is_leading = lease.borrow().is_some();
@@ -103,18 +101,15 @@ pub async fn run(config: SchedulerConfig) {
         });
     });
     let (queues, client) = (config.queues, config.client);
-    while_held(config.lease, move |held| {
-        lead(caches.clone(), slot.clone(), queues.clone(), client(held), held)
-    })
-    .await;
+    while_held(config.lease, move |held| lead(caches.clone(), queues.clone(), client(held), held)).await;
 }
 
 impl Caches {
     /// Creates the leader state and populates it from the informers.
-    async fn follow(&self, slot: &Slot, queue: Queue) -> Arc<Mutex<LeaderState>> {
+    async fn follow(&self, queue: Queue) -> Arc<Mutex<LeaderState>> {
         let state = Arc::new(Mutex::new(LeaderState::new(queue)));
         state.lock().cluster.informer = Some(self.pods.clone());
-        *slot.lock() = Arc::downgrade(&state);
+        *self.sources.slot.lock() = Arc::downgrade(&state);
         populate(&state, &self.nodes, LeaderState::node_changed).await;
         populate(&state, &self.namespaces, LeaderState::namespace_changed).await;
         if !Mutant::SchedulerSkipsBacklog.is_active() {
@@ -142,22 +137,13 @@ async fn populate<K: Kind>(
     }
 }
 
-async fn lead(caches: Caches, slot: Slot, queues: QueueGroup, client: Client, held: HeldLease) {
-    let reached = |caches: &Caches| {
-        let since = held.since_resource_version.max(1);
-        caches.nodes.synced_version() >= since
-            && caches.pods.synced_version() >= since
-            && caches.namespaces.synced_version() >= since
-            && caches.storage.has_reached(since)
-            && caches.devices.has_reached(since)
-            && caches.budgets.synced_version() >= since
-    };
-    while !reached(&caches) {
+async fn lead(caches: Caches, queues: QueueGroup, client: Client, held: HeldLease) {
+    while !caches.sources.have_reached(held.since_resource_version.max(1)) {
         tokio::time::sleep(CACHE_POLL).await;
     }
     let queue = Arc::new(Workqueue::<Queued>::by_priority(UNSCHEDULABLE_RETRY, |queued| queued.priority));
     queue.join(&queues, |queued| &queued.key);
-    let state = caches.follow(&slot, queue.clone()).await;
+    let state = caches.follow(queue.clone()).await;
     // Write events asynchronously so that they do not delay scheduling.
     let (events, writer) = event_queue::channel(Recorder::new(client.clone(), NAME, ""));
     let mut tasks = JoinSet::new();
@@ -180,11 +166,7 @@ async fn lead(caches: Caches, slot: Slot, queues: QueueGroup, client: Client, he
         }
         let taken = queue.take().await;
         let key = &taken.key().key;
-        let pod = scheduler
-            .caches
-            .pods
-            .get(key)
-            .map(|pod| ObjectReference { resource_version: pod.resource_version(), ..reference(&pod) });
+        let pod = scheduler.caches.pods.get(key).map(|pod| reference(&pod));
         let guarded =
             quarantine::guard(NAME, key, pod, &recorder, Box::pin(scheduler.schedule_one(taken.key())));
         let outcome = catch_panic(guarded).await;
@@ -495,15 +477,7 @@ fn has_message(pod: &Pod, why: &str) -> bool {
 
 /// Returns the object reference for events about `pod`.
 fn reference(pod: &Pod) -> ObjectReference {
-    ObjectReference {
-        api_version: Some("v1".to_owned()),
-        kind: Some("Pod".to_owned()),
-        name: pod.metadata.name.clone(),
-        namespace: pod.metadata.namespace.clone(),
-        uid: pod.metadata.uid.clone(),
-        resource_version: pod.metadata.resource_version.clone(),
-        field_path: None,
-    }
+    ObjectReference { resource_version: pod.resource_version(), ..pod.object_ref(&()) }
 }
 
 /// Returns the current time in RFC 3339 with second precision.

@@ -12,9 +12,9 @@ use client::volume_claims::{
     NO_PROVISIONER, SELECTED_NODE, annotation, attachments_on, claim_names, class_of, csi, is_bound,
     volume_name,
 };
-use client::{Informer, Informers, ObjectKey};
+use client::{Informer, ObjectKey};
 
-use crate::event_handlers::{LeaderState, Slot, handler};
+use crate::event_handlers::{LeaderState, Sources};
 use crate::snapshot::{Attachments, CsiVolume, VolumeView};
 
 #[derive(Clone)]
@@ -29,39 +29,16 @@ pub(crate) struct StorageCaches {
 }
 
 impl StorageCaches {
-    pub(crate) fn new(informers: &Informers) -> StorageCaches {
+    pub(crate) fn new(sources: &mut Sources) -> StorageCaches {
         StorageCaches {
-            claims: informers.of(),
-            volumes: informers.of(),
-            classes: informers.of(),
-            drivers: informers.of(),
-            csi_nodes: informers.of(),
-            capacities: informers.of(),
-            attachments: informers.of(),
+            claims: sources.watch(LeaderState::storage_changed),
+            volumes: sources.watch(LeaderState::volume_changed),
+            classes: sources.watch(LeaderState::storage_changed),
+            drivers: sources.watch(LeaderState::storage_changed),
+            csi_nodes: sources.watch(LeaderState::storage_changed),
+            capacities: sources.watch(LeaderState::storage_changed),
+            attachments: sources.watch(LeaderState::storage_changed),
         }
-    }
-
-    pub(crate) fn requeue_on_change(&self, slot: &Slot) {
-        self.volumes.on_change(handler(slot.clone(), LeaderState::volume_changed));
-        self.claims.on_change(handler(slot.clone(), LeaderState::storage_changed));
-        self.classes.on_change(handler(slot.clone(), LeaderState::storage_changed));
-        self.drivers.on_change(handler(slot.clone(), LeaderState::storage_changed));
-        self.csi_nodes.on_change(handler(slot.clone(), LeaderState::storage_changed));
-        self.capacities.on_change(handler(slot.clone(), LeaderState::storage_changed));
-        self.attachments.on_change(handler(slot.clone(), LeaderState::storage_changed));
-    }
-
-    pub(crate) fn has_reached(&self, resource_version: u64) -> bool {
-        let versions = [
-            self.claims.synced_version(),
-            self.volumes.synced_version(),
-            self.classes.synced_version(),
-            self.drivers.synced_version(),
-            self.csi_nodes.synced_version(),
-            self.capacities.synced_version(),
-            self.attachments.synced_version(),
-        ];
-        versions.iter().all(|version| *version >= resource_version)
     }
 
     /// Returns the storage objects relevant to `pod`.

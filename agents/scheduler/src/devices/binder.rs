@@ -19,7 +19,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use client::kube::{self, Client, ResourceExt};
 use client::resource_claims::{self as claims, FINALIZER};
-use client::{Informer, Informers, ObjectKey};
+use client::{Informer, ObjectKey};
 use component_base::Backoff;
 use component_base::env;
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use super::error::DeviceError;
 use super::filter::{PodDevices, Readiness, readiness};
 use super::inventory::Inventory;
-use crate::event_handlers::{LeaderState, Slot, handler};
+use crate::event_handlers::{LeaderState, Sources};
 use crate::snapshot::NodeView;
 
 const SETTLE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
@@ -43,31 +43,14 @@ pub(crate) struct DeviceCaches {
 }
 
 impl DeviceCaches {
-    pub(crate) fn new(informers: &Informers) -> DeviceCaches {
+    pub(crate) fn new(sources: &mut Sources, pods: Informer<Pod>) -> DeviceCaches {
         DeviceCaches {
-            pods: informers.of(),
-            claims: informers.of(),
-            classes: informers.of(),
-            slices: informers.of(),
-            rules: informers.of(),
+            pods,
+            claims: sources.watch(LeaderState::devices_changed),
+            classes: sources.watch(LeaderState::devices_changed),
+            slices: sources.watch(LeaderState::devices_changed),
+            rules: sources.watch(LeaderState::devices_changed),
         }
-    }
-
-    pub(crate) fn requeue_on_change(&self, slot: &Slot) {
-        self.claims.on_change(handler(slot.clone(), LeaderState::devices_changed));
-        self.classes.on_change(handler(slot.clone(), LeaderState::devices_changed));
-        self.slices.on_change(handler(slot.clone(), LeaderState::devices_changed));
-        self.rules.on_change(handler(slot.clone(), LeaderState::devices_changed));
-    }
-
-    pub(crate) fn has_reached(&self, resource_version: u64) -> bool {
-        let versions = [
-            self.claims.synced_version(),
-            self.classes.synced_version(),
-            self.slices.synced_version(),
-            self.rules.synced_version(),
-        ];
-        versions.iter().all(|version| *version >= resource_version)
     }
 
     /// Returns whether the cache, which has had this version of a claim, has no later one.
