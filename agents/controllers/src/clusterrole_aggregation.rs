@@ -8,10 +8,11 @@ use client::kube::core::Selector;
 use client::{Informer, Informers, ObjectKey};
 use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 use crate::framework::controller_ref::matches;
+use crate::util::lookup::keys_where;
 
 /// Creates the ClusterRole aggregation controller.
 pub fn controller(informers: &Informers) -> Runnable {
@@ -31,9 +32,7 @@ pub fn controller(informers: &Informers) -> Runnable {
 }
 
 fn aggregating(roles: &Informer<ClusterRole>) -> Vec<ObjectKey> {
-    let roles = roles.list();
-    let chosen = roles.iter().filter(|role| role.aggregation_rule.is_some());
-    chosen.map(|role| ObjectKey::of(role.as_ref())).collect()
+    keys_where(roles, |role| role.aggregation_rule.is_some())
 }
 
 /// Returns a patch that sets the deduplicated rules of the selected roles, or `None` if they are up to date.
@@ -54,11 +53,7 @@ pub fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Action> {
     if role.rules.as_deref().unwrap_or_default() == rules || role.metadata.deletion_timestamp.is_some() {
         return None;
     }
-    Some(Action::Patch {
-        target: Target::of(role),
-        subresource: "",
-        patch: json!({"metadata": {"resourceVersion": role.metadata.resource_version}, "rules": rules}),
-    })
+    Some(Action::patch_version(role, "", json!({"rules": rules})))
 }
 
 #[cfg(test)]

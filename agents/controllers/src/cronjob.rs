@@ -11,14 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
-use client::k8s_openapi::api::core::v1::ObjectReference;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use cron::Schedule;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, ActionResult, Target};
+use crate::framework::action::{Action, ActionError, ActionResult, reference};
 use crate::framework::builder::Builder;
 use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
@@ -168,7 +167,7 @@ impl CronJobSync<'_> {
                 (None, None) => match scheduled_for(&job) {
                     // Created by the previous sync and not yet recorded.
                     Some(time) => {
-                        active.push(reference(&job));
+                        active.push(reference(job.as_ref()));
                         let latest = self.last_schedule().map_or(time, |last| last.max(time));
                         self.status.last_schedule_time = Some(Time(latest));
                     }
@@ -315,18 +314,14 @@ impl CronJobSync<'_> {
             local.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
         };
         annotations[SCHEDULED] = json!(written);
-        Action::CreateNew {
-            target: Target::new("batch/v1", "jobs", &namespace, ""),
-            object: json!({
-                "apiVersion": "batch/v1",
-                "kind": "Job",
-                "metadata": {
-                    "name": name, "namespace": namespace, "labels": meta.labels, "annotations": annotations,
-                    "ownerReferences": [controller_reference(cron_job)],
-                },
-                "spec": template.spec,
-            }),
-        }
+        let object = json!({
+            "metadata": {
+                "name": name, "namespace": namespace, "labels": meta.labels, "annotations": annotations,
+                "ownerReferences": [controller_reference(cron_job)],
+            },
+            "spec": template.spec,
+        });
+        Action::create_new::<Job>(&namespace, object)
     }
 
     /// Deletes the oldest finished Jobs beyond the history limits.
@@ -362,16 +357,4 @@ fn job_name(cron_job: &CronJob, time: Timestamp) -> String {
 
 fn scheduled_for(job: &Job) -> Option<Timestamp> {
     job.metadata.annotations.as_ref()?.get(SCHEDULED)?.parse().ok()
-}
-
-fn reference(job: &Job) -> ObjectReference {
-    ObjectReference {
-        api_version: Some("batch/v1".to_owned()),
-        kind: Some("Job".to_owned()),
-        namespace: job.metadata.namespace.clone(),
-        name: job.metadata.name.clone(),
-        uid: job.metadata.uid.clone(),
-        resource_version: job.metadata.resource_version.clone(),
-        field_path: None,
-    }
 }

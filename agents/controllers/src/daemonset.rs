@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use client::k8s_openapi::api::core::v1::{Node, Pod};
+use client::kube::ResourceExt;
 use client::{Informer, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -169,7 +170,7 @@ pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Plan {
 }
 
 fn hash_label(pod: &Pod) -> String {
-    pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_HASH)).cloned().unwrap_or_default()
+    pod.labels().get(REVISION_HASH).cloned().unwrap_or_default()
 }
 
 /// Sorts bound pods first, then oldest first. The generation breaks ties, because timestamps have one-second

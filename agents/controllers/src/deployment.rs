@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet};
 use client::k8s_openapi::api::core::v1::Pod;
+use client::kube::ResourceExt;
 use client::{Informer, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
@@ -226,7 +227,7 @@ impl DeploymentSync<'_> {
             self.actions.push(change);
             return None;
         }
-        let revision = new.metadata.annotations.as_ref().and_then(|all| all.get(replica_sets::REVISION));
+        let revision = new.annotations().get(replica_sets::REVISION);
         match revision.and_then(|revision| replica_sets::sync_revision(self.deployment, revision)) {
             Some(change) => {
                 self.actions.push(change);
@@ -244,8 +245,7 @@ impl DeploymentSync<'_> {
             return;
         }
         let namespace = self.deployment.metadata.namespace.as_deref().unwrap_or_default();
-        let target = Target::new("apps/v1", "replicasets", namespace, "");
-        self.actions.push(Action::CreateNew { target, object: new.object });
+        self.actions.push(Action::create_new::<ReplicaSet>(namespace, new.object));
         if size > 0 {
             self.scaled_event("up", &new.name, 0, size);
         }
@@ -262,23 +262,13 @@ impl DeploymentSync<'_> {
         for (set, size) in sizes {
             let present = replicas(&set);
             let annotations: BTreeMap<_, _> = replica_sets::size_annotations(self.deployment).into();
-            let is_annotated = annotations.iter().all(|(key, value)| {
-                set.metadata.annotations.as_ref().and_then(|all| all.get(key)) == Some(value)
-            });
+            let is_annotated =
+                annotations.iter().all(|(key, value)| set.annotations().get(key) == Some(value));
             if present == size && is_annotated {
                 continue;
             }
-            self.actions.push(Action::Patch {
-                target: Target::of(set.as_ref()),
-                subresource: "",
-                patch: json!({
-                    "metadata": {
-                        "resourceVersion": set.metadata.resource_version,
-                        "annotations": annotations,
-                    },
-                    "spec": {"replicas": size},
-                }),
-            });
+            let patch = json!({"metadata": {"annotations": annotations}, "spec": {"replicas": size}});
+            self.actions.push(Action::patch_version(set.as_ref(), "", patch));
             if present != size {
                 let direction = if size > present { "up" } else { "down" };
                 let name = set.metadata.name.clone().unwrap_or_default();
@@ -349,9 +339,7 @@ impl DeploymentSync<'_> {
             .any(|action| matches!(action, Action::Patch { target: patched, .. } if *patched == target));
         let requeue_after = status::deadline_check_after(self.deployment, &status, self.now);
         if !is_written && Some(&status) != self.deployment.status.as_ref() {
-            let mut with_status = self.deployment.clone();
-            with_status.status = Some(status);
-            self.actions.push(Action::Update { target, subresource: "status", object: json!(with_status) });
+            self.actions.push(Action::status(self.deployment, json!(status)));
         }
         Plan { actions: self.actions, requeue_after }
     }

@@ -8,9 +8,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use client::k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use client::k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
-use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{
-    Condition, LabelSelector, OwnerReference, Time,
-};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference, Time};
 use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use client::kube::core::Selector;
 use client::{Informer, Informers, ObjectKey};
@@ -21,6 +19,7 @@ use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::framework::controller_ref::{api_group, controller_of, is_kind, matches};
+use crate::util::condition::set_condition;
 use crate::util::int_or_percent::{Round, count};
 use crate::util::lookup;
 use crate::util::pod::{count_i32, is_ready, is_terminating, seconds_between};
@@ -178,7 +177,7 @@ pub fn plan(view: &View<'_>) -> Plan {
         Ok(_) if status.disruptions_allowed > Some(0) => ("True", "SufficientPods", String::new()),
         Ok(_) => ("False", "InsufficientPods", String::new()),
     };
-    status.conditions = Some(conditions(old.conditions.clone(), condition, generation, view.now));
+    set_condition(status.conditions.get_or_insert_default(), ALLOWED, condition, generation, view.now);
     let mut actions = Vec::new();
     if status != old {
         actions.push(Action::status(budget, json!(status)));
@@ -251,12 +250,8 @@ fn disrupted(
         let Some(Time(at)) = old.disrupted_pods.as_ref().and_then(|pods| pods.get(name)) else { continue };
         let left = EVICTION_SECONDS - seconds_between(*at, view.now);
         if left < 0 {
-            let meta = &view.budget.metadata;
-            let message = format!(
-                "Pod was expected by PDB {}/{} to be deleted but it wasn't",
-                meta.namespace.as_deref().unwrap_or_default(),
-                meta.name.as_deref().unwrap_or_default()
-            );
+            let budget = ObjectKey::of(view.budget);
+            let message = format!("Pod was expected by PDB {budget} to be deleted but it wasn't");
             events.push(Action::warning(pod.as_ref(), "NotDeleted", message));
         } else {
             next = Some(next.map_or(left, |sooner| sooner.min(left)));
@@ -286,30 +281,6 @@ fn build_status(
         disrupted_pods: Some(disrupted).filter(|pods| !pods.is_empty()),
         ..old.clone()
     }
-}
-
-fn conditions(
-    old: Option<Vec<Condition>>,
-    (status, reason, message): (&str, &str, String),
-    generation: Option<i64>,
-    now: Timestamp,
-) -> Vec<Condition> {
-    let mut all = old.unwrap_or_default();
-    let position = all.iter().position(|condition| condition.type_ == ALLOWED);
-    let since = position.map(|at| &all[at]).filter(|condition| condition.status == status);
-    let updated = Condition {
-        type_: ALLOWED.to_owned(),
-        status: status.to_owned(),
-        reason: reason.to_owned(),
-        message,
-        observed_generation: generation,
-        last_transition_time: since.map_or(Time(now), |condition| condition.last_transition_time.clone()),
-    };
-    match position {
-        Some(position) => all[position] = updated,
-        None => all.push(updated),
-    }
-    all
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 use crate::util::pod::{condition, is_finished, is_terminating, seconds_between};
@@ -49,26 +49,12 @@ pub fn plan(pod: &Pod, now: Timestamp) -> Plan {
     if let Some(left) = u64::try_from(left).ok().filter(|left| *left > 0) {
         return Plan { actions: Vec::new(), requeue_after: Some(Duration::from_secs(left)) };
     }
-    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let conditions: Vec<Value> = conditions
-        .map(|condition| {
-            let mut condition = json!(condition);
-            if condition["type"] == TYPE {
-                condition["status"] = json!("False");
-                condition["lastTransitionTime"] = json!(Time(now));
-            }
-            condition
-        })
-        .collect();
-    vec![Action::Patch {
-        target: Target::of(pod),
-        subresource: "status",
-        patch: json!({
-            "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
-            "status": {"conditions": conditions},
-        }),
-    }]
-    .into()
+    let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    for condition in conditions.iter_mut().filter(|condition| condition.type_ == TYPE) {
+        condition.status = "False".to_owned();
+        condition.last_transition_time = Some(Time(now));
+    }
+    vec![Action::patch_exact(pod, "status", json!({"status": {"conditions": conditions}}))].into()
 }
 
 #[cfg(test)]

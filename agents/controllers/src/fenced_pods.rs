@@ -13,7 +13,7 @@ use fencing::{ANNOTATION, LEASE_NAMESPACE, Phase, Record, TAINT, Timing};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 use crate::util::lookup;
@@ -86,11 +86,8 @@ fn plan(view: &View<'_>) -> Vec<Action> {
         pods.into_iter().partition(|pod| pod.uid().is_some_and(|uid| record.pods.contains(&uid)));
     let mut actions: Vec<Action> = release_volumes(view, &fenced, &others).into_iter().collect();
     actions.extend(fenced.iter().flat_map(|pod| delete(pod, view.now)));
-    actions.push(Action::Patch {
-        target: Target::of(lease),
-        subresource: "",
-        patch: record.advance(Phase::Released, &lease.resource_version().unwrap_or_default()),
-    });
+    let release = record.advance(Phase::Released, &lease.resource_version().unwrap_or_default());
+    actions.push(Action::patch(lease, "", release));
     actions
 }
 
@@ -113,8 +110,7 @@ fn toggle_taint(node: &Node) -> Action {
     if !is_tainted(node) {
         after.push(Taint { key: TAINT.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() });
     }
-    let patch = json!({"metadata": {"resourceVersion": node.resource_version()}, "spec": {"taints": after}});
-    Action::Patch { target: Target::of(node), subresource: "", patch }
+    Action::patch_version(node, "", json!({"spec": {"taints": after}}))
 }
 
 /// Lets the attach/detach controller detach the volumes that only the `fenced` pods use.
@@ -128,8 +124,7 @@ fn release_volumes(view: &View<'_>, fenced: &[Arc<Pod>], others: &[Arc<Pod>]) ->
     if after.len() == before.len() {
         return None;
     }
-    let patch = json!({"metadata": {"resourceVersion": view.node.resource_version()}, "status": {"volumesInUse": after}});
-    Some(Action::Patch { target: Target::of(view.node), subresource: "status", patch })
+    Some(Action::patch_version(view.node, "status", json!({"status": {"volumesInUse": after}})))
 }
 
 fn delete(pod: &Pod, now: Timestamp) -> Vec<Action> {

@@ -148,7 +148,7 @@ impl HorizontalPodAutoscalerController {
         let target = &autoscaler.spec.scale_target_ref;
         let group = target.api_version.as_deref().map(api_group).filter(|group| group.contains('.'))?;
         let resource = self.monitors.resource_of(group, &target.kind)?;
-        Some(Target::new(resource.api_version(), resource.plural, namespace, target.name.clone()))
+        Some(Target::discovered(&resource, namespace, &target.name))
     }
 
     /// Returns the response for each of an autoscaler's metrics.

@@ -52,11 +52,10 @@ impl MasterService {
 
     fn create(&self, job: &str, port: u16) -> Action {
         let object = json!({
-            "apiVersion": "v1", "kind": "Service",
             "metadata": {"name": self.name, "labels": {"app.kubernetes.io/name": job}},
             "spec": {"clusterIP": "None", "ports": [{"name": self.port_name, "port": port}]},
         });
-        Action::Create { target: Target::new("v1", "services", self.namespace, ""), object }
+        Action::create::<Service>(self.namespace, object)
     }
 }
 
@@ -142,9 +141,8 @@ fn plan(
     let target = |api_version, plural, name| Target::new(api_version, plural, namespace, name);
     if endpoints.is_null() {
         let labels = json!({"endpointslice.kubernetes.io/skip-mirror": "true"});
-        let object =
-            json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": meta(labels), "subsets": subsets});
-        actions.push(Action::Create { target: target("v1", "endpoints", ""), object });
+        let object = json!({"metadata": meta(labels), "subsets": subsets});
+        actions.push(Action::create::<Endpoints>(namespace, object));
     } else if endpoints["subsets"] != subsets {
         let patch = json!({ "subsets": subsets });
         actions.push(Action::Patch { target: target("v1", "endpoints", name), subresource: "", patch });

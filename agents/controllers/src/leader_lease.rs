@@ -47,12 +47,11 @@ fn plan(name: &str, member: &str, found: Option<&Lease>, now: Timestamp) -> Plan
             lease_transitions: Some(0),
             ..LeaseSpec::default()
         };
-        let target = Target::new("coordination.k8s.io/v1", "leases", NAMESPACE, "");
-        let object = json!({
-            "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-            "metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec,
-        });
-        return Plan { actions: vec![Action::Create { target, object }], requeue_after: Some(RENEWAL) };
+        let object = json!({"metadata": {"name": name, "namespace": NAMESPACE}, "spec": spec});
+        return Plan {
+            actions: vec![Action::create::<Lease>(NAMESPACE, object)],
+            requeue_after: Some(RENEWAL),
+        };
     };
     let mut lease = lease.clone();
     let spec = lease.spec.get_or_insert_default();

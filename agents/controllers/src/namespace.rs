@@ -11,7 +11,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::framework::action::{Action, ActionResult, ContentReport, Response, Target};
 use crate::framework::builder::Builder;
@@ -89,11 +89,8 @@ pub fn plan(namespace: &Namespace, report: Option<&ContentReport>, now: Timestam
     let new = conditions(&old, report, now);
     let mut actions = Vec::new();
     if new != old || status.phase.as_deref() != Some("Terminating") {
-        let patch: Value = json!({
-            "metadata": {"resourceVersion": namespace.metadata.resource_version},
-            "status": {"phase": "Terminating", "conditions": new},
-        });
-        actions.push(Action::Patch { target, subresource: "status", patch });
+        let patch = json!({"status": {"phase": "Terminating", "conditions": new}});
+        actions.push(Action::patch_version(namespace, "status", patch));
     }
     Plan { actions, requeue_after: Some(RETRY_INTERVAL) }
 }
@@ -105,96 +102,57 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
             .map(|(name, count)| format!("{name} {verb} {count} resource instances"))
             .collect::<Vec<_>>()
     };
-    let condition_for = |failures: &[String], healthy: (&str, &str), failed: (&str, String)| {
-        if failures.is_empty() {
-            ("False", healthy.0.to_owned(), healthy.1.to_owned())
-        } else {
-            ("True", failed.0.to_owned(), failed.1)
+    // A condition is true if there are `problems`. `healthy` and `failed` are pairs of a reason and a message.
+    let condition = |type_: &str, problems: &[String], healthy: (&str, &str), failed: (&str, &str)| {
+        let (status, reason, message) = match problems {
+            [] => ("False", healthy.0, healthy.1.to_owned()),
+            _ => ("True", failed.0, format!("{}: {}", failed.1, problems.join(", "))),
+        };
+        let unchanged =
+            old.iter().find(|before| before.type_ == type_).filter(|before| before.status == status);
+        let since = unchanged.and_then(|before| before.last_transition_time.clone());
+        NamespaceCondition {
+            type_: type_.to_owned(),
+            status: status.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message),
+            last_transition_time: since.or(Some(Time(now))),
         }
     };
-    let discovery = &report.discovery_failures;
-    let deletion = &report.deletion_failures;
-    let remaining = listed(&report.remaining, "has");
-    let finalizers = listed(&report.finalizers, "in");
-    let wanted = [
-        (
+    let (discovery, deletion) = (&report.discovery_failures, &report.deletion_failures);
+    let undeleted = format!("Failed to delete all resource types, {} remaining", deletion.len());
+    vec![
+        condition(
             "NamespaceDeletionDiscoveryFailure",
-            condition_for(
-                discovery,
-                ("ResourcesDiscovered", "All resources successfully discovered"),
-                (
-                    "DiscoveryFailed",
-                    format!(
-                        "Discovery failed for some groups, {} failing: {}",
-                        discovery.len(),
-                        discovery.join(", ")
-                    ),
-                ),
-            ),
+            discovery,
+            ("ResourcesDiscovered", "All resources successfully discovered"),
+            ("DiscoveryFailed", &format!("Discovery failed for some groups, {} failing", discovery.len())),
         ),
-        (
+        condition(
             "NamespaceDeletionGroupVersionParsingFailure",
-            condition_for(
-                &[],
-                ("ParsedGroupVersions", "All legacy kube types successfully parsed"),
-                ("GroupVersionParsingFailed", String::new()),
-            ),
+            &[],
+            ("ParsedGroupVersions", "All legacy kube types successfully parsed"),
+            ("GroupVersionParsingFailed", ""),
         ),
-        (
+        condition(
             "NamespaceDeletionContentFailure",
-            condition_for(
-                deletion,
-                ("ContentDeleted", "All content successfully deleted, may be waiting on finalization"),
-                (
-                    "ContentDeletionFailed",
-                    format!(
-                        "Failed to delete all resource types, {} remaining: {}",
-                        deletion.len(),
-                        deletion.join(", ")
-                    ),
-                ),
-            ),
+            deletion,
+            ("ContentDeleted", "All content successfully deleted, may be waiting on finalization"),
+            ("ContentDeletionFailed", &undeleted),
         ),
-        (
+        condition(
             "NamespaceContentRemaining",
-            condition_for(
-                &remaining,
-                ("ContentRemoved", "All content successfully removed"),
-                ("SomeResourcesRemain", format!("Some resources are remaining: {}", remaining.join(", "))),
-            ),
+            &listed(&report.remaining, "has"),
+            ("ContentRemoved", "All content successfully removed"),
+            ("SomeResourcesRemain", "Some resources are remaining"),
         ),
-        (
+        condition(
             "NamespaceFinalizersRemaining",
-            condition_for(
-                &finalizers,
-                ("ContentHasNoFinalizers", "All content-preserving finalizers finished"),
-                (
-                    "SomeFinalizersRemain",
-                    format!(
-                        "Some content in the namespace has finalizers remaining: {}",
-                        finalizers.join(", ")
-                    ),
-                ),
-            ),
+            &listed(&report.finalizers, "in"),
+            ("ContentHasNoFinalizers", "All content-preserving finalizers finished"),
+            ("SomeFinalizersRemain", "Some content in the namespace has finalizers remaining"),
         ),
-    ];
-    wanted
-        .into_iter()
-        .map(|(type_, (status, reason, message))| {
-            let before = old.iter().find(|condition| condition.type_ == type_);
-            let since = before
-                .filter(|before| before.status == status)
-                .and_then(|before| before.last_transition_time.clone())
-                .unwrap_or(Time(now));
-            NamespaceCondition {
-                type_: type_.to_owned(),
-                status: status.to_owned(),
-                reason: Some(reason),
-                message: Some(message),
-                last_transition_time: Some(since),
-            }
-        })
-        .collect()
+    ]
 }
 
 #[cfg(test)]

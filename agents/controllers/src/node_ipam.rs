@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::k8s_openapi::api::core::v1::Node;
+use client::kube::ResourceExt;
 use client::{Informers, ObjectKey};
 use ipnet::Ipv4Net;
 use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 
@@ -86,26 +87,15 @@ pub fn plan(nodes: &[Arc<Node>], config: &CidrConfig) -> Vec<Action> {
     });
     let unallocated =
         nodes.iter().filter(|node| pod_cidr_of(node).is_none() && node.metadata.deletion_timestamp.is_none());
-    unallocated
-        .map(|node| match free.next() {
-            Some(range) => Action::Patch {
-                target: Target::of(node.as_ref()),
-                subresource: "",
-                patch: json!({
-                    "metadata": {"uid": node.metadata.uid},
-                    "spec": {"podCIDR": range.to_string(), "podCIDRs": [range.to_string()]},
-                }),
-            },
-            None => Action::normal(
-                node.as_ref(),
-                "CIDRNotAvailable",
-                format!(
-                    "Node {} status is now: CIDRNotAvailable",
-                    node.metadata.name.as_deref().unwrap_or_default()
-                ),
-            ),
-        })
-        .collect()
+    let allocate = |node: &Node| {
+        let Some(range) = free.next().map(|range| range.to_string()) else {
+            let message = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
+            return Action::normal(node, "CIDRNotAvailable", message);
+        };
+        let spec = json!({"podCIDR": range, "podCIDRs": [range]});
+        Action::patch(node, "", json!({"metadata": {"uid": node.metadata.uid}, "spec": spec}))
+    };
+    unallocated.map(Arc::as_ref).map(allocate).collect()
 }
 
 #[cfg(test)]

@@ -355,14 +355,7 @@ fn taint(view: &View<'_>) -> Option<Action> {
     if after.iter().map(name).collect::<BTreeSet<_>>() == present {
         return None;
     }
-    Some(Action::Patch {
-        target: Target::of(node),
-        subresource: "",
-        patch: json!({
-            "metadata": {"resourceVersion": node.metadata.resource_version},
-            "spec": {"taints": after},
-        }),
-    })
+    Some(Action::patch_version(node, "", json!({"spec": {"taints": after}})))
 }
 
 fn mark_not_ready(pod: &Pod, now: Timestamp) -> Action {
@@ -375,9 +368,7 @@ fn mark_not_ready(pod: &Pod, now: Timestamp) -> Action {
         conditions.retain(|condition| condition.type_ != "Ready");
         conditions.push(ready);
     }
-    let mut updated = pod.clone();
-    updated.status = Some(status);
-    Action::Update { target: Target::of(pod), subresource: "status", object: json!(updated) }
+    Action::status(pod, json!(status))
 }
 
 #[cfg(test)]

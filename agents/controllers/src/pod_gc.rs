@@ -111,15 +111,7 @@ pub(crate) fn is_out_of_service(node: &Node) -> bool {
 
 /// Marks a pod as failed. No kubelet will report a terminal phase, and controllers such as Job need one.
 fn fail(pod: &Pod) -> Action {
-    let meta = &pod.metadata;
-    Action::Patch {
-        target: Target::of(pod),
-        subresource: "status",
-        patch: json!({
-            "metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version},
-            "status": {"phase": "Failed"},
-        }),
-    }
+    Action::patch_exact(pod, "status", json!({"status": {"phase": "Failed"}}))
 }
 
 /// Returns the pod deletions. `missing` maps deleted nodes to when they were first found missing.
@@ -134,10 +126,7 @@ pub fn plan(
     let mut terminated: Vec<&Arc<Pod>> =
         pods.iter().filter(|pod| is_finished(pod) && !is_terminating(pod)).collect();
     if terminated.len() > terminated_max {
-        terminated.sort_by(|a, b| {
-            let age = |pod: &Pod| (pod.metadata.creation_timestamp.clone(), pod.metadata.name.clone());
-            age(a).cmp(&age(b))
-        });
+        terminated.sort_by_key(|pod| (&pod.metadata.creation_timestamp, &pod.metadata.name));
         let surplus = terminated.len() - terminated_max;
         actions.extend(terminated.into_iter().take(surplus).map(|pod| force_delete(pod)));
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use client::k8s_openapi::api::core::v1::{ConfigMap, Namespace};
+use client::kube::ResourceExt;
 use client::{Informers, ObjectKey};
 use serde_json::json;
 
@@ -49,26 +50,19 @@ pub fn plan_root_ca(
     let data = BTreeMap::from([(ROOT_CA_KEY.to_owned(), root_ca_pem.to_owned())]);
     let name = namespace.metadata.name.clone().unwrap_or_default();
     let Some(map) = map else {
-        return vec![Action::Create {
-            target: Target::new("v1", "configmaps", &name, ""),
-            object: json!({
-                "apiVersion": "v1", "kind": "ConfigMap",
-                "metadata": {"name": ROOT_CA, "namespace": name, "annotations": {DESCRIPTION: DESCRIPTION_TEXT}},
-                "data": data,
-            }),
-        }];
+        let object = json!({
+            "metadata": {"name": ROOT_CA, "namespace": name, "annotations": {DESCRIPTION: DESCRIPTION_TEXT}},
+            "data": data,
+        });
+        return vec![Action::create::<ConfigMap>(&name, object)];
     };
-    let description = map.metadata.annotations.as_ref().and_then(|annotations| annotations.get(DESCRIPTION));
+    let description = map.annotations().get(DESCRIPTION);
     if map.data.as_ref() == Some(&data) && description.is_some_and(|description| !description.is_empty()) {
         return Vec::new();
     }
     let mut desired = map.clone();
     desired.data = Some(data);
-    desired
-        .metadata
-        .annotations
-        .get_or_insert_default()
-        .insert(DESCRIPTION.to_owned(), DESCRIPTION_TEXT.to_owned());
+    desired.annotations_mut().insert(DESCRIPTION.to_owned(), DESCRIPTION_TEXT.to_owned());
     vec![Action::Update { target: Target::of(map), subresource: "", object: json!(desired) }]
 }
 

@@ -5,7 +5,7 @@ use client::k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use client::{Informers, ObjectKey};
 use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::Runnable;
 
@@ -39,13 +39,8 @@ pub fn plan_account(namespace: Option<&Namespace>, account: Option<&ServiceAccou
         return Vec::new();
     }
     let name = namespace.metadata.name.clone().unwrap_or_default();
-    vec![Action::Create {
-        target: Target::new("v1", "serviceaccounts", &name, ""),
-        object: json!({
-            "apiVersion": "v1", "kind": "ServiceAccount",
-            "metadata": {"name": DEFAULT_ACCOUNT, "namespace": name},
-        }),
-    }]
+    let object = json!({"metadata": {"name": DEFAULT_ACCOUNT, "namespace": name}});
+    vec![Action::create::<ServiceAccount>(&name, object)]
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use ipnet::Ipv4Net;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 use crate::util::pod::seconds_between;
@@ -82,8 +82,7 @@ fn is_needed(deleted: &ServiceCIDR, all: &[Arc<ServiceCIDR>], services: &[Arc<Se
 }
 
 fn set_finalizers(cidr: &ServiceCIDR, finalizers: &[&str]) -> Plan {
-    let patch = json!({"metadata": {"resourceVersion": cidr.resource_version(), "finalizers": finalizers}});
-    vec![Action::Patch { target: Target::of(cidr), subresource: "", patch }].into()
+    vec![Action::patch_version(cidr, "", json!({"metadata": {"finalizers": finalizers}}))].into()
 }
 
 /// Sets the `Ready` condition if it differs.

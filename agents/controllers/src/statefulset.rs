@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use client::k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use client::k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec};
+use client::kube::ResourceExt;
 use client::{Informer, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, ActionResult, Response, Target};
+use crate::framework::action::{Action, ActionError, ActionResult, Response};
 use crate::framework::builder::Builder;
 use crate::framework::controller::Plan;
 use crate::framework::controller_ref::{self, controller_reference};
@@ -69,10 +70,7 @@ impl Reconciler for StatefulSets {
         plan(&View {
             set: input.owner,
             pods: input.dependents,
-            claims: claims
-                .into_iter()
-                .map(|claim| (claim.metadata.name.clone().unwrap_or_default(), claim))
-                .collect(),
+            claims: claims.into_iter().map(|claim| (claim.name_any(), claim)).collect(),
             revisions: self.revisions.list_in(namespace),
             collisions: input.state,
             now: input.now,
@@ -159,7 +157,7 @@ fn label_of(revision: &ControllerRevision) -> String {
 
 /// Returns whether a pod was created from `revision`.
 fn has_revision(pod: &Pod, revision: &ControllerRevision) -> bool {
-    let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_HASH));
+    let label = pod.labels().get(REVISION_HASH);
     label == Some(&label_of(revision))
 }
 
@@ -442,8 +440,7 @@ impl StatefulSetSync<'_> {
             template.metadata.namespace = Some(namespace.to_owned());
             template.metadata.labels.get_or_insert_default().extend(labels.clone());
             template.status = None;
-            let target = Target::new("v1", "persistentvolumeclaims", namespace, "");
-            Some(Action::Create { target, object: json!(template) })
+            Some(Action::create::<PersistentVolumeClaim>(namespace, json!(template)))
         })
     }
 

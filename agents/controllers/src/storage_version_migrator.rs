@@ -155,12 +155,7 @@ impl Pass {
             (Stage::Failed(error), _) => self.report(migration, "Failed", error.clone(), now),
             _ if !self.pending.is_empty() => {
                 let patches = self.pending.iter().map(|key| Action::Patch {
-                    target: Target::new(
-                        resource.api_version(),
-                        resource.plural.clone(),
-                        &key.namespace,
-                        &key.name,
-                    ),
+                    target: Target::discovered(resource, &key.namespace, &key.name),
                     subresource: "",
                     patch: json!({}),
                 });

@@ -94,15 +94,8 @@ pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], now: Timestamp) -> Plan {
     for pod in pods {
         let Some(at) = eviction_time(pod, taints) else { continue };
         if at <= now {
-            planned.actions.push(Action::normal(
-                pod.as_ref(),
-                "TaintManagerEviction",
-                format!(
-                    "Marking for deletion Pod {}/{}",
-                    pod.metadata.namespace.as_deref().unwrap_or_default(),
-                    pod.metadata.name.as_deref().unwrap_or_default()
-                ),
-            ));
+            let event = format!("Marking for deletion Pod {}", ObjectKey::of(pod.as_ref()));
+            planned.actions.push(Action::normal(pod.as_ref(), "TaintManagerEviction", event));
             let message = "Taint manager: deleting due to NoExecute taint";
             planned.actions.push(mark_disrupted(pod, "DeletionByTaintManager", message, None, now));
             planned.actions.push(Action::delete(pod.as_ref(), ""));

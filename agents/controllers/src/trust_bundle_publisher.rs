@@ -6,7 +6,7 @@ use client::{Informers, ObjectKey};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::Runnable;
 
@@ -32,13 +32,8 @@ pub fn controller(informers: &Informers, root_ca_pem: String) -> Runnable {
         let mut actions = Vec::new();
         match bundles.get(key) {
             Some(bundle) if bundle.spec.trust_bundle == root_ca_pem => {}
-            Some(bundle) => {
-                actions.push(Action::Patch { target: Target::of(&*bundle), subresource: "", patch: object });
-            }
-            None => {
-                let target = Target::new("certificates.k8s.io/v1", "clustertrustbundles", "", "");
-                actions.push(Action::Create { target, object });
-            }
+            Some(bundle) => actions.push(Action::patch(&*bundle, "", object)),
+            None => actions.push(Action::create::<ClusterTrustBundle>("", object)),
         }
         // Earlier bundles go last, so that a pod always finds one.
         for bundle in bundles.list() {

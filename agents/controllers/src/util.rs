@@ -1,6 +1,7 @@
 //! Helpers for the API objects that several controllers manage.
 
 pub mod burst;
+pub mod condition;
 pub mod history;
 pub mod int_or_percent;
 pub mod lookup;

@@ -12,11 +12,12 @@ pub mod protection;
 pub mod provision;
 pub mod reclaim;
 
+use client::ObjectKey;
+use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use client::kube::Resource;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 
 /// The claim annotation that names the responsible provisioner.
 pub const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
@@ -33,15 +34,18 @@ pub fn claim_phase(claim: &PersistentVolumeClaim) -> &str {
     claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 
+/// Returns the key of the claim that a volume is bound to or reserved for.
+fn claim_key(volume: &PersistentVolume) -> Option<ObjectKey> {
+    let claim = volume.spec.as_ref()?.claim_ref.clone()?;
+    Some(ObjectKey::new(claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default()))
+}
+
 /// Returns a patch with UID and resourceVersion preconditions.
-fn patch<K: Resource<DynamicType = ()>>(object: &K, mut patch: Value) -> Action {
-    patch["metadata"]["uid"] = json!(object.meta().uid);
-    patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
-    Action::Patch { target: Target::of(object), subresource: "", patch }
+fn patch<K: Kind>(object: &K, patch: Value) -> Action {
+    Action::patch_exact(object, "", patch)
 }
 
 /// Returns a status patch with only a UID precondition.
-fn patch_status<K: Resource<DynamicType = ()>>(object: &K, status: Value) -> Action {
-    let patch = json!({"metadata": {"uid": object.meta().uid}, "status": status});
-    Action::Patch { target: Target::of(object), subresource: "status", patch }
+fn patch_status<K: Kind>(object: &K, status: Value) -> Action {
+    Action::patch(object, "status", json!({"metadata": {"uid": object.meta().uid}, "status": status}))
 }

@@ -11,8 +11,9 @@ use client::Informers;
 use client::k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use controllers::Runnable;
-use controllers::framework::action::{Action, Target};
+use controllers::framework::action::Action;
 use controllers::framework::builder::Builder;
+use controllers::util::pod::{force_delete, is_finished};
 use http::Method;
 use jiff::Timestamp;
 use master::Loopback;
@@ -90,7 +91,7 @@ impl HollowKubelet {
         let spec = pod.spec.as_ref()?;
         let host = *self.nodes.get(spec.node_name.as_ref()?)?;
         let status = pod.status.as_ref()?;
-        let has_finished = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+        let has_finished = is_finished(pod);
         let status = match pod.metadata.deletion_grace_period_seconds {
             None if has_finished || status.start_time.is_some() => return None,
             None if spec.host_network == Some(true) => running(spec, host, host, now),
@@ -98,15 +99,7 @@ impl HollowKubelet {
             Some(_) if !has_finished => stopped(spec, now),
             // Only finalizers keep the pod.
             Some(0) => return None,
-            Some(_) => {
-                return Some(Action::Delete {
-                    target: Target::of(pod),
-                    uid: pod.metadata.uid.clone()?,
-                    resource_version: String::new(),
-                    propagation: "",
-                    grace_seconds: Some(0),
-                });
-            }
+            Some(_) => return Some(force_delete(pod)),
         };
         Some(report(pod, status, now))
     }
@@ -126,8 +119,7 @@ fn report(pod: &Pod, mut status: Value, now: &Time) -> Action {
     let others = existing.filter(|condition| own.iter().all(|(name, _)| condition.type_ != *name));
     let updated = own.map(|(name, value)| json!({"type": name, "status": value, "lastTransitionTime": now}));
     status["conditions"] = others.map(|condition| json!(condition)).chain(updated).collect();
-    let patch = json!({"metadata": {"resourceVersion": pod.metadata.resource_version}, "status": status});
-    Action::Patch { target: Target::of(pod), subresource: "status", patch }
+    Action::patch_version(pod, "status", json!({"status": status}))
 }
 
 fn running(spec: &PodSpec, host: Ipv4Addr, address: Ipv4Addr, now: &Time) -> Value {

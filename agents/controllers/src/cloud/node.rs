@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::provider::Provider;
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 
@@ -69,16 +69,13 @@ pub(super) fn plan(node: &Node, provider: &dyn Provider, now: Timestamp) -> Plan
         }
         return plan;
     };
-    let (target, version) = (Target::of(node), &node.metadata.resource_version);
     if is_uninitialized(node) {
         let taints: Vec<_> =
             spec.taints.iter().flatten().filter(|taint| taint.key != UNINITIALIZED_TAINT).collect();
         let id = spec.provider_id.clone().unwrap_or_else(|| format!("{}://{}", provider.name(), instance.id));
-        let patch = json!({
-            "metadata": {"resourceVersion": version, "labels": instance.labels},
-            "spec": {"providerID": id, "taints": taints},
-        });
-        plan.actions.push(Action::Patch { target, subresource: "", patch });
+        let patch =
+            json!({"metadata": {"labels": instance.labels}, "spec": {"providerID": id, "taints": taints}});
+        plan.actions.push(Action::patch_version(node, "", patch));
     } else if let Some(cidr) = spec.pod_cidr.as_deref().filter(|_| !has(NETWORK_UNAVAILABLE, "False")) {
         if !provider.ensure_route(node, cidr) {
             return Plan { requeue_after: Some(POLL_INTERVAL), ..plan };
@@ -89,8 +86,7 @@ pub(super) fn plan(node: &Node, provider: &dyn Provider, now: Timestamp) -> Plan
             "type": NETWORK_UNAVAILABLE, "status": "False", "reason": "RouteCreated",
             "message": "RouteController created a route", "lastTransitionTime": Time(now), "lastHeartbeatTime": Time(now),
         }));
-        let patch = json!({"metadata": {"resourceVersion": version}, "status": {"conditions": all}});
-        plan.actions.push(Action::Patch { target, subresource: "status", patch });
+        plan.actions.push(Action::patch_version(node, "status", json!({"status": {"conditions": all}})));
     }
     plan
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use client::informer::{Index, IndexValue};
 use client::k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
-use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use client::kube::ResourceExt;
 use client::load_balancer::{CONDITION, condition, ingress};
 use client::{Informer, Informers, ObjectKey};
@@ -14,9 +14,10 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::provider::{LoadBalancers, Outcome};
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
+use crate::util::condition::set_condition;
 
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// Interval at which a pending Service is tried again, since another one may have freed what it needs.
@@ -122,19 +123,11 @@ fn ensure(service: &Service, balancers: &dyn LoadBalancers, now: Timestamp) -> P
     let Outcome { ingress: addresses, reason, message } = balancers.ensure(service);
     let is_pending = addresses.is_empty();
     let (old, status) = (condition(service), if is_pending { "False" } else { "True" });
-    let new = Condition {
-        type_: CONDITION.to_owned(),
-        status: status.to_owned(),
-        reason: reason.to_owned(),
-        message: message.clone(),
-        last_transition_time: old
-            .filter(|old| old.status == status)
-            .map_or(Time(now), |old| old.last_transition_time.clone()),
-        observed_generation: None,
-    };
+    let mut own = Vec::from_iter(old.cloned());
+    set_condition(&mut own, CONDITION, (status, reason, message.clone()), None, now);
     let mut plan = Plan { actions: Vec::new(), requeue_after: is_pending.then_some(PENDING_RETRY) };
-    if old != Some(&new) || ingress(service) != addresses {
-        plan.actions.push(set_status(service, &addresses, Some(&new)));
+    if old != own.first() || ingress(service) != addresses {
+        plan.actions.push(set_status(service, &addresses, own.first()));
         plan.actions.push(match is_pending {
             true => Action::warning(
                 service,
@@ -150,18 +143,13 @@ fn ensure(service: &Service, balancers: &dyn LoadBalancers, now: Timestamp) -> P
 fn set_finalizer(service: &Service, is_present: bool) -> Action {
     let others = service.finalizers().iter().map(String::as_str).filter(|name| *name != FINALIZER);
     let finalizers: Vec<&str> = others.chain(is_present.then_some(FINALIZER)).collect();
-    let patch =
-        json!({"metadata": {"resourceVersion": service.metadata.resource_version, "finalizers": finalizers}});
-    Action::Patch { target: Target::of(service), subresource: "", patch }
+    Action::patch_version(service, "", json!({"metadata": {"finalizers": finalizers}}))
 }
 
 fn set_status(service: &Service, addresses: &[LoadBalancerIngress], own: Option<&Condition>) -> Action {
     let all = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let conditions: Vec<&Condition> =
         all.filter(|condition| condition.type_ != CONDITION).chain(own).collect();
-    let patch = json!({
-        "metadata": {"resourceVersion": service.metadata.resource_version},
-        "status": {"loadBalancer": {"ingress": addresses}, "conditions": conditions},
-    });
-    Action::Patch { target: Target::of(service), subresource: "status", patch }
+    let status = json!({"loadBalancer": {"ingress": addresses}, "conditions": conditions});
+    Action::patch_version(service, "status", json!({"status": status}))
 }

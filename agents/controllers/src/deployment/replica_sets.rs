@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use client::k8s_openapi::api::core::v1::PodTemplateSpec;
+use client::kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::strategy::{desired, max_surge};
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::controller_ref::controller_reference;
 use crate::util::stored_form::same_template;
 use crate::util::template_hash::template_hash;
@@ -125,14 +126,8 @@ pub fn sync_new_set(deployment: &Deployment, set: &ReplicaSet, sets: &ReplicaSet
     if annotations == old && has_min_ready {
         return None;
     }
-    Some(Action::Patch {
-        target: Target::of(set),
-        subresource: "",
-        patch: json!({
-            "metadata": {"resourceVersion": set.metadata.resource_version, "annotations": annotations},
-            "spec": {"minReadySeconds": min_ready},
-        }),
-    })
+    let patch = json!({"metadata": {"annotations": annotations}, "spec": {"minReadySeconds": min_ready}});
+    Some(Action::patch_version(set, "", patch))
 }
 
 fn append_history(history: &str, revision: i64) -> String {
@@ -147,18 +142,11 @@ fn append_history(history: &str, revision: i64) -> String {
 
 /// Returns a patch that sets the Deployment's revision annotation, or `None` if it is up to date.
 pub fn sync_revision(deployment: &Deployment, revision: &str) -> Option<Action> {
-    let current = deployment.metadata.annotations.as_ref().and_then(|all| all.get(REVISION));
+    let current = deployment.annotations().get(REVISION);
     if current.map(String::as_str) == Some(revision) {
         return None;
     }
-    Some(Action::Patch {
-        target: Target::of(deployment),
-        subresource: "",
-        patch: json!({"metadata": {
-            "resourceVersion": deployment.metadata.resource_version,
-            "annotations": {REVISION: revision},
-        }}),
-    })
+    Some(Action::patch_version(deployment, "", json!({"metadata": {"annotations": {REVISION: revision}}})))
 }
 
 /// A ReplicaSet to be created.
@@ -168,8 +156,6 @@ pub struct NewSet {
     pub name: String,
     /// The manifest.
     pub object: Value,
-    /// The value of its revision annotation.
-    pub revision: String,
 }
 
 /// Builds the ReplicaSet for the Deployment's current template.
@@ -183,14 +169,11 @@ pub fn new_set(deployment: &Deployment, sets: &ReplicaSets, replicas: i32) -> Ne
     let labels = labels.clone();
     let mut selector = spec.selector;
     selector.match_labels.get_or_insert_default().insert(HASH_LABEL.to_owned(), hash.clone());
-    let revision = next_revision(sets).to_string();
     let mut annotations = copied_annotations(deployment);
-    annotations.insert(REVISION.to_owned(), revision.clone());
+    annotations.insert(REVISION.to_owned(), next_revision(sets).to_string());
     annotations.extend(size_annotations(deployment));
     let name = format!("{}-{hash}", deployment.metadata.name.as_deref().unwrap_or_default());
     let object = json!({
-        "apiVersion": "apps/v1",
-        "kind": "ReplicaSet",
         "metadata": {
             "name": name,
             "namespace": deployment.metadata.namespace,
@@ -205,7 +188,7 @@ pub fn new_set(deployment: &Deployment, sets: &ReplicaSets, replicas: i32) -> Ne
             "template": template,
         },
     });
-    NewSet { name, object, revision }
+    NewSet { name, object }
 }
 
 /// Returns the `desired-replicas` and `max-replicas` annotations for a ReplicaSet.

@@ -85,19 +85,12 @@ pub fn calculate(
     let available = sum(&|status| status.available_replicas.unwrap_or(0));
     let requested = crate::util::pod::saturating_sum(sets.all().map(|set| replicas(set)));
     let new_status = sets.new.as_ref().and_then(|set| set.status.clone()).unwrap_or_default();
-    let update = if available >= desired(deployment) - max_unavailable(deployment) {
-        ConditionUpdate {
-            status: "True",
-            reason: "MinimumReplicasAvailable",
-            message: "Deployment has minimum availability.".to_owned(),
-        }
+    let (status, reason, message) = if available >= desired(deployment) - max_unavailable(deployment) {
+        ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
     } else {
-        ConditionUpdate {
-            status: "False",
-            reason: "MinimumReplicasUnavailable",
-            message: "Deployment does not have minimum availability.".to_owned(),
-        }
+        ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.")
     };
+    let update = ConditionUpdate { status, reason, message: message.to_owned() };
     set(&mut conditions, AVAILABLE, update, now);
     DeploymentStatus {
         observed_generation: deployment.metadata.generation,

@@ -68,7 +68,7 @@ fn is_done(pod: &Pod) -> bool {
 }
 
 fn unprotect(claim: &ResourceClaim) -> Action {
-    Action::Patch { target: Target::of(claim), subresource: "", patch: unprotect_patch(claim) }
+    Action::patch(claim, "", unprotect_patch(claim))
 }
 
 fn plan(claim: &ResourceClaim, find_pod: &dyn Fn(&str) -> Option<Arc<Pod>>) -> Vec<Action> {
@@ -89,7 +89,7 @@ fn plan(claim: &ResourceClaim, find_pod: &dyn Fn(&str) -> Option<Arc<Pod>>) -> V
             }),
         }
     }
-    let patch_status = |patch| Action::Patch { target: Target::of(claim), subresource: "status", patch };
+    let patch_status = |patch| Action::patch(claim, "status", patch);
     let has_shrunk = remaining.len() < consumers(claim).len();
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
     // Without the finalizer, the allocation is not the scheduler's.

@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::claims_held_by;
-use crate::framework::action::{Action, ActionError, ActionResult, Target};
+use crate::framework::action::{Action, ActionError, ActionResult};
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::util::pod::{is_active, node_name};
@@ -127,8 +127,8 @@ fn generate(
         }
     }
     if statuses != recorded {
-        let patch = json!({"metadata": {"resourceVersion": pod.resource_version()}, "status": {"resourceClaimStatuses": statuses}});
-        actions.push(Action::Patch { target: Target::of(pod), subresource: "status", patch });
+        let patch = json!({"status": {"resourceClaimStatuses": statuses}});
+        actions.push(Action::patch_version(pod, "status", patch));
     }
     actions
 }
@@ -140,17 +140,14 @@ fn create(pod: &Pod, entry: &PodResourceClaim, template: &ResourceClaimTemplate)
     annotations.insert(ENTRY.to_owned(), entry.name.clone());
     let second = name_prefix(&entry.name, NAMES_LENGTH_MAX / 2);
     let prefix = format!("{}-{second}-", name_prefix(&pod.name_any(), NAMES_LENGTH_MAX - second.len()));
-    Action::CreateNew {
-        target: Target::new("resource.k8s.io/v1", "resourceclaims", pod.namespace().unwrap_or_default(), ""),
-        object: json!({
-            "apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaim",
-            "metadata": {
-                "generateName": prefix, "labels": metadata.labels, "annotations": annotations,
-                "ownerReferences": [owner_reference(pod)],
-            },
-            "spec": template.spec,
-        }),
-    }
+    let object = json!({
+        "metadata": {
+            "generateName": prefix, "labels": metadata.labels, "annotations": annotations,
+            "ownerReferences": [owner_reference(pod)],
+        },
+        "spec": template.spec,
+    });
+    Action::create_new::<ResourceClaim>(&pod.namespace().unwrap_or_default(), object)
 }
 
 fn reserve(pod: &Pod, find: &dyn Fn(&str) -> Option<Arc<ResourceClaim>>) -> Vec<Action> {
@@ -163,11 +160,7 @@ fn reserve(pod: &Pod, find: &dyn Fn(&str) -> Option<Arc<ResourceClaim>>) -> Vec<
             && consumers(claim).len() < CONSUMERS_MAX
             && !is_reserved_for(claim, pod)
         {
-            actions.push(Action::Patch {
-                target: Target::of(claim),
-                subresource: "status",
-                patch: reserve_patch(claim, pod),
-            });
+            actions.push(Action::patch(claim, "status", reserve_patch(claim, pod)));
         }
     }
     actions

@@ -10,7 +10,6 @@ use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice,
 };
-use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use client::kube::ResourceExt;
 use client::resource_claims::{
     consumers, device_id, devices, is_reserved_for, newest_slices, rule_selects, tolerates,
@@ -23,6 +22,7 @@ use super::claims_held_by;
 use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Queue, Runnable};
+use crate::util::condition::set_condition;
 use crate::util::pod::{is_active, mark_disrupted, node_name};
 
 const NO_EXECUTE: &str = "NoExecute";
@@ -131,7 +131,7 @@ impl DeviceTaintEvictionController {
             .filter(|claim| devices(claim).iter().any(is_hit))
             .flat_map(|claim| self.users(claim));
         let count = pods.map(|pod| pod.uid()).collect::<BTreeSet<_>>().len();
-        let (status, reason, message) = match (rule.spec.taint.effect.as_str(), count) {
+        let progress = match (rule.spec.taint.effect.as_str(), count) {
             (NO_EXECUTE, 0) => ("False", "Completed", "No pod needs to be evicted.".to_owned()),
             (NO_EXECUTE, _) => ("True", "PodsPendingEviction", format!("{count} pod(s) need to be evicted.")),
             ("None", _) => {
@@ -139,23 +139,11 @@ impl DeviceTaintEvictionController {
             }
             _ => ("False", "OtherEffect", "Eviction only happens for the NoExecute effect.".to_owned()),
         };
-        let mut conditions =
-            rule.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-        let unchanged = conditions.iter().find(|old| old.type_ == IN_PROGRESS && old.status == status);
-        let condition = Condition {
-            type_: IN_PROGRESS.to_owned(),
-            status: status.to_owned(),
-            reason: reason.to_owned(),
-            message,
-            observed_generation: rule.metadata.generation,
-            last_transition_time: unchanged.map_or(Time(now), |old| old.last_transition_time.clone()),
-        };
+        let old = rule.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+        let mut conditions = old.to_vec();
+        set_condition(&mut conditions, IN_PROGRESS, progress, rule.metadata.generation, now);
         let mut actions = Vec::new();
-        if !conditions.contains(&condition) {
-            match conditions.iter_mut().find(|old| old.type_ == IN_PROGRESS) {
-                Some(old) => *old = condition,
-                None => conditions.push(condition),
-            }
+        if conditions != old {
             actions.push(Action::status(rule, json!({"conditions": conditions})));
         }
         Plan { actions, requeue_after: Some(STATUS_INTERVAL) }

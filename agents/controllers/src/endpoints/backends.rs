@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::k8s_openapi::api::core::v1::{Pod, Service, ServicePort};
+use client::k8s_openapi::api::core::v1::{ObjectReference, Pod, Service, ServicePort};
 use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use client::kube::{Resource, ResourceExt};
 use client::{Change, Informer, ObjectKey};
 
 use crate::framework::builder::Builder;
@@ -25,6 +26,9 @@ pub struct Port {
     pub app_protocol: Option<String>,
 }
 
+/// The label on the slices and Endpoints of a headless Service.
+pub const HEADLESS: &str = "service.kubernetes.io/headless";
+
 /// Returns whether the Service's endpoints are derived from a selector.
 pub fn has_selector(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
@@ -33,9 +37,19 @@ pub fn has_selector(service: &Service) -> bool {
     })
 }
 
-/// Returns whether the Service is headless.
-pub fn is_headless(service: &Service) -> bool {
-    service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None")
+/// Returns the labels that the endpoints of a Service inherit from it.
+pub(super) fn labels(service: &Service) -> BTreeMap<String, String> {
+    let mut labels = service.labels().clone();
+    labels.remove(HEADLESS);
+    if service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None") {
+        labels.insert(HEADLESS.to_owned(), String::new());
+    }
+    labels
+}
+
+/// Returns the `targetRef` of a pod's endpoint.
+pub(super) fn target_ref(pod: &Pod) -> ObjectReference {
+    ObjectReference { api_version: None, ..pod.object_ref(&()) }
 }
 
 /// Returns whether `publishNotReadyAddresses` is set.
@@ -52,20 +66,15 @@ fn selects(service: &Service, labels: Option<&BTreeMap<String, String>>) -> bool
             .all(|(key, value)| labels.and_then(|all| all.get(key)) == Some(value))
 }
 
-/// Returns the cached pods that a Service may select.
-pub(super) fn candidates(service: &Service, pods: &Informer<Pod>) -> Vec<Arc<Pod>> {
+/// Returns the pods that a Service selects, excluding terminated ones.
+pub(super) fn selected(service: &Service, pods: &Informer<Pod>) -> Vec<Arc<Pod>> {
     if !has_selector(service) {
         return Vec::new();
     }
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    lookup::with_labels(pods, service.metadata.namespace.as_deref().unwrap_or_default(), selector)
-}
-
-/// Returns the pods that a Service selects, excluding terminated ones.
-pub fn selected(service: &Service, in_namespace: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
-    let chosen =
-        in_namespace.iter().filter(|pod| selects(service, pod.metadata.labels.as_ref()) && !is_finished(pod));
-    chosen.cloned().collect()
+    let mut found = lookup::with_labels(pods, &service.namespace().unwrap_or_default(), selector);
+    found.retain(|pod| selects(service, pod.metadata.labels.as_ref()) && !is_finished(pod));
+    found
 }
 
 /// Returns the pod's IP in the given family.
@@ -129,11 +138,7 @@ pub(super) fn watch_pods(builder: &Builder<'_>, services: Informer<Service>, pod
     builder.on_change(pods, move |change, queue| {
         let Some(pod) = change.latest().filter(|_| affects_endpoints(change)) else { return };
         for service in services.list_in(pod.metadata.namespace.as_deref().unwrap_or_default()) {
-            let affected = [&change.old, &change.new]
-                .into_iter()
-                .flatten()
-                .any(|pod| selects(&service, pod.metadata.labels.as_ref()));
-            if affected {
+            if change.old.iter().chain(&change.new).any(|pod| selects(&service, Some(pod.labels()))) {
                 queue.add(ObjectKey::of(service.as_ref()));
             }
         }

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::Informers;
+use client::{Informers, ObjectKey};
 use client::k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
 };
 use serde_json::json;
 
 use super::backends::{self, Port};
-use super::slices::HEADLESS;
 use crate::framework::action::{Action, Target};
 use crate::framework::builder::Builder;
 use crate::framework::controller::Runnable;
@@ -35,7 +34,7 @@ pub fn controller(informers: &Informers) -> Runnable {
         let Some(service) = services.get(key) else {
             return delete_leftover(existing.as_deref()).into_iter().collect::<Vec<_>>().into();
         };
-        let pods = backends::selected(&service, &backends::candidates(&service, &pods));
+        let pods = backends::selected(&service, &pods);
         plan(&service, &pods, existing.as_deref()).into_iter().collect::<Vec<_>>().into()
     })
 }
@@ -53,11 +52,7 @@ pub fn plan(service: &Service, pods: &[Arc<Pod>], existing: Option<&Endpoints>) 
         return None;
     }
     let (subsets, truncated) = subsets(service, pods);
-    let mut labels = service.metadata.labels.clone().unwrap_or_default();
-    labels.remove(HEADLESS);
-    if backends::is_headless(service) {
-        labels.insert(HEADLESS.to_owned(), String::new());
-    }
+    let mut labels = backends::labels(service);
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     let subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
     let mut wanted = existing.cloned().unwrap_or_default();
@@ -72,11 +67,7 @@ pub fn plan(service: &Service, pods: &[Arc<Pod>], existing: Option<&Endpoints>) 
     }
     wanted.subsets = subsets;
     match existing {
-        None => {
-            let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-            let target = Target::new("v1", "endpoints", namespace, "");
-            Some(Action::CreateNew { target, object: json!(wanted) })
-        }
+        None => Some(Action::create_new::<Endpoints>(&ObjectKey::of(service).namespace, json!(wanted))),
         Some(existing) if *existing == wanted => None,
         Some(existing) => {
             Some(Action::Update { target: Target::of(existing), subresource: "", object: json!(wanted) })
@@ -111,13 +102,7 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) 
             ip,
             hostname: backends::hostname(service, pod),
             node_name: Some(node_name(pod).to_owned()).filter(|node| !node.is_empty()),
-            target_ref: Some(ObjectReference {
-                kind: Some("Pod".to_owned()),
-                namespace: pod.metadata.namespace.clone(),
-                name: pod.metadata.name.clone(),
-                uid: pod.metadata.uid.clone(),
-                ..ObjectReference::default()
-            }),
+            target_ref: Some(backends::target_ref(pod)),
         };
         let group = groups.entry(ports).or_default();
         if ready { group.0.push(address) } else { group.1.push(address) }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use client::Informers;
 use client::k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use client::k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
+use client::kube::ResourceExt;
 
-use super::backends::Port;
+use super::backends::{HEADLESS, Port};
 use super::slices::{
-    DesiredEndpoints, HEADLESS, MANAGED_BY, SERVICE_NAME, SliceReconciler, endpoint_key, label, watch_slices,
+    DesiredEndpoints, MANAGED_BY, SERVICE_NAME, SliceReconciler, endpoint_key, label, watch_slices,
 };
 use crate::framework::action::Action;
 use crate::framework::builder::Builder;
@@ -47,14 +48,11 @@ fn is_managed(slice: &EndpointSlice) -> bool {
 }
 
 fn is_mirrored(endpoints: &Endpoints, service: &Service) -> bool {
-    let has = |all: &Option<BTreeMap<String, String>>, key: &str| {
-        all.as_ref().is_some_and(|all| all.contains_key(key))
-    };
-    let skips = endpoints.metadata.labels.as_ref().and_then(|labels| labels.get(SKIP));
+    let skips = endpoints.labels().get(SKIP);
     let selects = service.spec.as_ref().is_some_and(|spec| spec.selector.is_some());
     !selects
         && skips.is_none_or(|skips| skips != "true")
-        && !has(&endpoints.metadata.annotations, LEADER)
+        && !endpoints.annotations().contains_key(LEADER)
         && endpoints.metadata.deletion_timestamp.is_none()
 }
 

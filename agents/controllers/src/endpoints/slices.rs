@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use client::k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
+use client::k8s_openapi::api::core::v1::{Node, Pod, Service};
 use client::k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
@@ -25,8 +25,6 @@ pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 /// The `managed-by` label value of this controller.
 pub const MANAGER: &str = "endpointslice-controller.k8s.io";
-/// The label on the slices and Endpoints of a headless Service.
-pub const HEADLESS: &str = "service.kubernetes.io/headless";
 /// The maximum number of endpoints per slice.
 pub const SLICE_MAX: usize = 100;
 
@@ -44,7 +42,7 @@ pub fn controller(informers: &Informers) -> Runnable {
         let of_service = BTreeMap::from([(SERVICE_NAME.to_owned(), key.name.clone())]);
         let mut slices = lookup::with_labels(&slices, &key.namespace, Some(&of_service));
         slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
-        let pods = backends::selected(&service, &backends::candidates(&service, &pods));
+        let pods = backends::selected(&service, &pods);
         let zone = |node: &str| {
             let node = nodes.get(&ObjectKey::new("", node))?;
             node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone").cloned()
@@ -247,22 +245,18 @@ impl SliceReconciler {
             })
             .collect();
         let Some(existing) = draft.existing else {
-            return Some(Action::CreateNew {
-                target: Target::new("discovery.k8s.io/v1", "endpointslices", &self.namespace, ""),
-                object: json!({
-                    "apiVersion": "discovery.k8s.io/v1",
-                    "kind": "EndpointSlice",
-                    "metadata": {
-                        "generateName": format!("{}-", self.name),
-                        "namespace": self.namespace,
-                        "labels": self.labels,
-                        "ownerReferences": [self.owner],
-                    },
-                    "addressType": family,
-                    "endpoints": draft.endpoints,
-                    "ports": ports,
-                }),
+            let object = json!({
+                "metadata": {
+                    "generateName": format!("{}-", self.name),
+                    "namespace": self.namespace,
+                    "labels": self.labels,
+                    "ownerReferences": [self.owner],
+                },
+                "addressType": family,
+                "endpoints": draft.endpoints,
+                "ports": ports,
             });
+            return Some(Action::create_new::<EndpointSlice>(&self.namespace, object));
         };
         let same_ports = draft_of(existing.clone()).ports == draft.ports;
         let same_endpoints = existing.endpoints.as_deref().unwrap_or_default() == draft.endpoints;
@@ -281,11 +275,7 @@ impl SliceReconciler {
 
 /// Returns the Service's labels plus those set by this controller.
 fn slice_labels(service: &Service) -> BTreeMap<String, String> {
-    let mut labels = service.metadata.labels.clone().unwrap_or_default();
-    labels.remove(HEADLESS);
-    if backends::is_headless(service) {
-        labels.insert(HEADLESS.to_owned(), String::new());
-    }
+    let mut labels = backends::labels(service);
     labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     labels
@@ -312,13 +302,7 @@ fn endpoint(
         hostname: backends::hostname(service, pod),
         zone,
         node_name: node,
-        target_ref: Some(ObjectReference {
-            kind: Some("Pod".to_owned()),
-            namespace: pod.metadata.namespace.clone(),
-            name: pod.metadata.name.clone(),
-            uid: pod.metadata.uid.clone(),
-            ..ObjectReference::default()
-        }),
+        target_ref: Some(backends::target_ref(pod)),
         ..Endpoint::default()
     }
 }

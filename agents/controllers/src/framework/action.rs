@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use client::discovery::ApiResource;
+use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::ObjectReference;
-use client::kube::Resource;
 use client::path_segment;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -39,10 +40,15 @@ impl Target {
     }
 
     /// Returns the target for `object`.
-    pub fn of<K: Resource<DynamicType = ()>>(object: &K) -> Target {
+    pub fn of<K: Kind>(object: &K) -> Target {
         let meta = object.meta();
         let namespace = meta.namespace.clone().unwrap_or_default();
         Target::new(K::api_version(&()), K::plural(&()), namespace, meta.name.clone().unwrap_or_default())
+    }
+
+    /// Returns the target for an object of a discovered resource, or for its collection if `name` is empty.
+    pub fn discovered(resource: &ApiResource, namespace: &str, name: &str) -> Target {
+        Target::new(resource.api_version(), resource.plural.clone(), namespace, name)
     }
 
     /// Returns the API group; empty for the core group.
@@ -79,17 +85,8 @@ impl Target {
 }
 
 /// Returns the `ObjectReference` to `object`, for use in events.
-pub fn reference<K: Resource<DynamicType = ()>>(object: &K) -> Box<ObjectReference> {
-    let meta = object.meta();
-    Box::new(ObjectReference {
-        api_version: Some(K::api_version(&()).into_owned()),
-        kind: Some(K::kind(&()).into_owned()),
-        namespace: meta.namespace.clone(),
-        name: meta.name.clone(),
-        uid: meta.uid.clone(),
-        resource_version: meta.resource_version.clone(),
-        field_path: None,
-    })
+pub fn reference<K: Kind>(object: &K) -> ObjectReference {
+    ObjectReference { resource_version: object.meta().resource_version.clone(), ..object.object_ref(&()) }
 }
 
 /// An API operation planned by a controller.
@@ -190,32 +187,53 @@ pub enum Action {
 
 impl Action {
     /// Creates a `Normal` event.
-    pub fn normal<K: Resource<DynamicType = ()>>(
-        object: &K,
-        reason: &'static str,
-        message: String,
-    ) -> Action {
-        Action::Event { regarding: reference(object), event_type: "Normal", reason, message }
+    pub fn normal<K: Kind>(object: &K, reason: &'static str, message: String) -> Action {
+        Action::Event { regarding: Box::new(reference(object)), event_type: "Normal", reason, message }
     }
 
     /// Creates a `Warning` event.
-    pub fn warning<K: Resource<DynamicType = ()>>(
-        object: &K,
-        reason: &'static str,
-        message: String,
-    ) -> Action {
-        Action::Event { regarding: reference(object), event_type: "Warning", reason, message }
+    pub fn warning<K: Kind>(object: &K, reason: &'static str, message: String) -> Action {
+        Action::Event { regarding: Box::new(reference(object)), event_type: "Warning", reason, message }
+    }
+
+    /// Returns an [`Action::Create`] of a `K`, and sets the `apiVersion` and `kind` of `object`.
+    pub fn create<K: Kind>(namespace: &str, object: Value) -> Action {
+        let (target, object) = new_object::<K>(namespace, object);
+        Action::Create { target, object }
+    }
+
+    /// Like [`Action::create`], for an [`Action::CreateNew`].
+    pub fn create_new<K: Kind>(namespace: &str, object: Value) -> Action {
+        let (target, object) = new_object::<K>(namespace, object);
+        Action::CreateNew { target, object }
+    }
+
+    /// Returns a merge patch of `object`.
+    pub fn patch<K: Kind>(object: &K, subresource: &'static str, patch: Value) -> Action {
+        Action::Patch { target: Target::of(object), subresource, patch }
+    }
+
+    /// Returns a merge patch that fails with a conflict unless `object` still has its resourceVersion.
+    pub fn patch_version<K: Kind>(object: &K, subresource: &'static str, mut patch: Value) -> Action {
+        patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
+        Action::patch(object, subresource, patch)
+    }
+
+    /// Like [`Action::patch_version`], and also requires the UID of `object`.
+    pub fn patch_exact<K: Kind>(object: &K, subresource: &'static str, mut patch: Value) -> Action {
+        patch["metadata"]["uid"] = json!(object.meta().uid);
+        Action::patch_version(object, subresource, patch)
     }
 
     /// Creates a status update, conditional on the object's resourceVersion.
-    pub fn status<K: Resource<DynamicType = ()> + Serialize>(object: &K, status: Value) -> Action {
+    pub fn status<K: Kind + Serialize>(object: &K, status: Value) -> Action {
         let mut with_status = json!(object);
         with_status["status"] = status;
         Action::Update { target: Target::of(object), subresource: "status", object: with_status }
     }
 
     /// Creates a deletion with a UID precondition and the object's default grace period.
-    pub fn delete<K: Resource<DynamicType = ()>>(object: &K, propagation: &'static str) -> Action {
+    pub fn delete<K: Kind>(object: &K, propagation: &'static str) -> Action {
         Action::Delete {
             target: Target::of(object),
             uid: object.meta().uid.clone().unwrap_or_default(),
@@ -224,6 +242,13 @@ impl Action {
             grace_seconds: None,
         }
     }
+}
+
+/// Returns the collection of `K` in `namespace`, and `object` with the `apiVersion` and `kind` of `K`.
+fn new_object<K: Kind>(namespace: &str, mut object: Value) -> (Target, Value) {
+    object["apiVersion"] = json!(K::api_version(&()));
+    object["kind"] = json!(K::kind(&()));
+    (Target::new(K::api_version(&()), K::plural(&()), namespace, ""), object)
 }
 
 /// The result of a successful action.

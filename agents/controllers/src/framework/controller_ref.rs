@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use client::ObjectKey;
+use client::informer::Kind;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
-use client::kube::Resource;
 use client::kube::core::{Selector, SelectorExt};
+use client::kube::{Resource, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 
 /// Returns the owner reference of the object's controller.
 pub fn controller_of<K: Resource>(object: &K) -> Option<&OwnerReference> {
@@ -22,18 +23,18 @@ pub fn api_group(api_version: &str) -> &str {
 }
 
 /// Returns whether an owner reference points to an object of the group and kind of `O`, in any version.
-pub fn is_kind<O: Resource<DynamicType = ()>>(owner: &OwnerReference) -> bool {
+pub fn is_kind<O: Kind>(owner: &OwnerReference) -> bool {
     owner.kind == O::kind(&()) && api_group(&owner.api_version) == O::group(&())
 }
 
 /// Returns the name of the object's controller if it is an `O`.
-pub fn controller_name<O: Resource<DynamicType = ()>>(meta: &ObjectMeta) -> Option<String> {
+pub fn controller_name<O: Kind>(meta: &ObjectMeta) -> Option<String> {
     let controller = meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))?;
     is_kind::<O>(controller).then(|| controller.name.clone())
 }
 
 /// Returns the key of an object's controller, if that controller is an `O`.
-pub fn controller_key<O: Resource<DynamicType = ()>>(meta: &ObjectMeta) -> Option<ObjectKey> {
+pub fn controller_key<O: Kind>(meta: &ObjectMeta) -> Option<ObjectKey> {
     Some(ObjectKey::new(meta.namespace.clone().unwrap_or_default(), controller_name::<O>(meta)?))
 }
 
@@ -48,7 +49,7 @@ pub fn is_controlled_by<K: Resource>(object: &K, uid: &str) -> bool {
 }
 
 /// Builds a controller reference to `owner`.
-pub fn controller_reference<K: Resource<DynamicType = ()>>(owner: &K) -> Value {
+pub fn controller_reference<K: Kind>(owner: &K) -> Value {
     json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
@@ -68,10 +69,7 @@ pub fn workload_selector(selector: &LabelSelector) -> Option<Selector> {
 
 /// Returns whether the labels of `object` match.
 pub fn matches<K: Resource>(selector: &Selector, object: &K) -> bool {
-    match &object.meta().labels {
-        Some(labels) => selector.matches(labels),
-        None => selector.matches(&Default::default()),
-    }
+    selector.matches(object.labels())
 }
 
 /// The result of [`claim`].
@@ -85,11 +83,7 @@ pub struct Claimed<K> {
 
 /// Reconciles ownership for `owner`: keeps controlled objects that match the selector, releases those that no
 /// longer match, and adopts matching orphans.
-pub fn claim<O, K>(owner: &O, selector: &Selector, objects: Vec<Arc<K>>) -> Claimed<K>
-where
-    O: Resource<DynamicType = ()>,
-    K: Resource<DynamicType = ()>,
-{
+pub fn claim<O: Kind, K: Kind>(owner: &O, selector: &Selector, objects: Vec<Arc<K>>) -> Claimed<K> {
     let uid = owner.meta().uid.clone().unwrap_or_default();
     let is_owner_terminating = owner.meta().deletion_timestamp.is_some();
     let mut claimed = Claimed { owned: Vec::new(), changes: Vec::new() };
@@ -121,22 +115,11 @@ where
 }
 
 /// Returns a patch of the object's owner references, with UID and resourceVersion preconditions.
-pub fn with_owners<K: Resource<DynamicType = ()>>(
-    object: &K,
-    change: impl FnOnce(&mut Vec<Value>),
-) -> Action {
+pub fn with_owners<K: Kind>(object: &K, change: impl FnOnce(&mut Vec<Value>)) -> Action {
     let mut owners: Vec<Value> =
         object.meta().owner_references.iter().flatten().map(|owner| json!(owner)).collect();
     change(&mut owners);
-    Action::Patch {
-        target: Target::of(object),
-        subresource: "",
-        patch: json!({"metadata": {
-            "uid": object.meta().uid,
-            "resourceVersion": object.meta().resource_version,
-            "ownerReferences": owners,
-        }}),
-    }
+    Action::patch_exact(object, "", json!({"metadata": {"ownerReferences": owners}}))
 }
 
 #[cfg(test)]

@@ -49,18 +49,9 @@ pub(super) async fn get(client: &Client, path: &str) -> Result<Value, RequestErr
     send(client, Method::GET, path, JSON, None).await
 }
 
-pub(super) async fn send(
-    client: &Client,
-    method: Method,
-    path: &str,
-    content_type: &str,
-    body: Option<&Value>,
-) -> Result<Value, RequestError> {
-    send_as(client, method, path, content_type, body).await
-}
-
-/// Like [`send`], but decodes only the fields of the response that `T` has.
-pub(super) async fn send_as<T: DeserializeOwned>(
+/// Sends a request and decodes the response as a `T`, which may leave out the fields that the caller does not need.
+/// Sends a request and decodes the response as a `T`, which may leave out the fields that the caller does not need.
+pub(super) async fn send<T: DeserializeOwned>(
     client: &Client,
     method: Method,
     path: &str,

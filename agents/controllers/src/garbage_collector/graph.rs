@@ -238,21 +238,17 @@ impl Graph {
         }
         let owners: Vec<(&OwnerReference, Owner)> =
             node.owners.iter().map(|owner| (owner, self.owner_of(node, owner, is_known_alive))).collect();
-        let verify = |owners: &[(&OwnerReference, Owner)]| -> Vec<Action> {
-            let absent = owners.iter().filter_map(|(reference, owner)| match owner {
-                Owner::Absent(target) => {
-                    Some(Action::VerifyAbsent { target: target.clone(), uid: reference.uid.clone() })
-                }
-                _ => None,
-            });
-            absent.collect()
-        };
         let solid: Vec<&OwnerReference> =
             owners.iter().filter(|(_, owner)| matches!(owner, Owner::Solid)).map(|(r, _)| *r).collect();
         if solid.len() == owners.len() {
             return Vec::new();
         }
-        let mut actions = verify(&owners);
+        let mut actions = Vec::new();
+        for (reference, owner) in &owners {
+            if let Owner::Absent(target) = owner {
+                actions.push(Action::VerifyAbsent { target: target.clone(), uid: reference.uid.clone() });
+            }
+        }
         if !solid.is_empty() {
             actions.push(self.patch(node, json!({"ownerReferences": solid})));
             return actions;
@@ -298,12 +294,7 @@ impl Graph {
                 }
             }
             _ if is_known_alive(&owner.uid) => Owner::Solid,
-            _ => Owner::Absent(Target::new(
-                kind.api_version(),
-                kind.plural.clone(),
-                namespace,
-                owner.name.clone(),
-            )),
+            _ => Owner::Absent(Target::discovered(kind, namespace, &owner.name)),
         }
     }
 
@@ -372,8 +363,7 @@ impl Graph {
     }
 
     fn target(&self, node: &Node) -> Target {
-        let kind = &self.kinds[&node.kind];
-        Target::new(kind.api_version(), kind.plural.clone(), node.namespace.clone(), node.name.clone())
+        Target::discovered(&self.kinds[&node.kind], &node.namespace, &node.name)
     }
 }
 

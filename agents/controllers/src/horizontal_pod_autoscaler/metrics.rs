@@ -18,7 +18,7 @@ use super::replica_calculator::{
     CalculatorError, CalculatorInput, MetricGoal, Proposal, Sample, Samples, Tolerance, is_within_tolerance,
     propose, samples, scaled_replicas,
 };
-use crate::util::pod::{condition, phase};
+use crate::util::pod::{is_ready, phase};
 
 /// What one metric recommends.
 pub(super) struct MetricResult {
@@ -258,7 +258,7 @@ impl Evaluation<'_> {
 }
 
 fn is_serving(pod: &Pod) -> bool {
-    phase(pod) == "Running" && condition(pod, "Ready").is_some_and(|ready| ready.status == "True")
+    phase(pod) == "Running" && is_ready(pod)
 }
 
 fn goal(target: &MetricTarget) -> Option<MetricGoal> {

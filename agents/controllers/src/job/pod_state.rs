@@ -2,9 +2,10 @@
 
 use client::k8s_openapi::api::batch::v1::JobSpec;
 use client::k8s_openapi::api::core::v1::Pod;
+use client::kube::ResourceExt;
 use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::util::pod::{is_terminating, phase};
 
 /// The finalizer that keeps a pod until it has been counted.
@@ -36,25 +37,12 @@ pub fn is_failed(spec: &JobSpec, pod: &Pod) -> bool {
 
 /// Returns whether a pod still has the tracking finalizer.
 pub fn is_tracked(pod: &Pod) -> bool {
-    pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == TRACKING_FINALIZER)
+    pod.finalizers().iter().any(|finalizer| finalizer == TRACKING_FINALIZER)
 }
 
 /// Returns a patch that removes the tracking finalizer.
 pub fn remove_finalizer(pod: &Pod) -> Action {
-    let finalizers: Vec<&String> = pod
-        .metadata
-        .finalizers
-        .iter()
-        .flatten()
-        .filter(|finalizer| *finalizer != TRACKING_FINALIZER)
-        .collect();
-    Action::Patch {
-        target: Target::of(pod),
-        subresource: "",
-        patch: json!({"metadata": {
-            "uid": pod.metadata.uid,
-            "resourceVersion": pod.metadata.resource_version,
-            "finalizers": finalizers,
-        }}),
-    }
+    let finalizers: Vec<&String> =
+        pod.finalizers().iter().filter(|finalizer| *finalizer != TRACKING_FINALIZER).collect();
+    Action::patch_exact(pod, "", json!({"metadata": {"finalizers": finalizers}}))
 }

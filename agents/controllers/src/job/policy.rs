@@ -1,5 +1,6 @@
 //! Pod failure policy (KEP-3329) and success policy (KEP-3998) of Jobs.
 
+use client::ObjectKey;
 use client::k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement,
     PodFailurePolicyOnPodConditionsPattern, SuccessPolicy,
@@ -47,11 +48,6 @@ pub fn evaluate(spec: &JobSpec, pod: &Pod) -> FailureEffect {
     FailureEffect::Counts
 }
 
-fn identity(pod: &Pod) -> String {
-    let meta = &pod.metadata;
-    format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
-}
-
 fn exit_code_match(
     wanted: &PodFailurePolicyOnExitCodesRequirement,
     pod: &Pod,
@@ -71,7 +67,7 @@ fn exit_code_match(
     Some(format!(
         "Container {} for pod {} failed with exit code {code} matching {action} rule at index {index}",
         container.name,
-        identity(pod)
+        ObjectKey::of(pod)
     ))
 }
 
@@ -90,7 +86,7 @@ fn condition_match(
     let found = conditions.iter().find(|c| is_wanted(&c.type_, &c.status))?;
     Some(format!(
         "Pod {} has condition {} matching {action} rule at index {index}",
-        identity(pod),
+        ObjectKey::of(pod),
         found.type_
     ))
 }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use client::informer::Kind;
 use client::k8s_openapi::api::apps::v1::ControllerRevision;
 use client::k8s_openapi::api::core::v1::PodTemplateSpec;
-use client::kube::Resource;
 use serde_json::{Value, json};
 
-use crate::framework::action::{Action, ActionError, ActionResult, Target};
+use crate::framework::action::{Action, ActionError, ActionResult};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
 use crate::util::stored_form::same_template;
 use crate::util::template_hash::hash;
@@ -52,7 +52,7 @@ pub fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
 
 /// Finds the revision of `template` among those that `owner` controls. `collisions` is mixed into the name of
 /// a new revision.
-pub fn current<O: Resource<DynamicType = ()>>(
+pub fn current<O: Kind>(
     owner: &O,
     template: &PodTemplateSpec,
     in_namespace: &[Arc<ControllerRevision>],
@@ -73,37 +73,27 @@ pub fn current<O: Resource<DynamicType = ()>>(
             return Current::Known { revision, older: own };
         }
         // A rollback renumbers the old revision to make it the newest.
-        return Current::ToWrite(Action::Patch {
-            target: Target::of(revision.as_ref()),
-            subresource: "",
-            patch: json!({
-                "metadata": {"resourceVersion": revision.metadata.resource_version},
-                "revision": newest + 1,
-            }),
-        });
+        let patch = json!({"revision": newest + 1});
+        return Current::ToWrite(Action::patch_version(revision.as_ref(), "", patch));
     }
     let hash = hash(format!("{data}{}", collisions.unwrap_or(0)).as_bytes());
     let name = owner.meta().name.clone().unwrap_or_default();
     let namespace = owner.meta().namespace.clone().unwrap_or_default();
     let mut labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
     labels.insert(REVISION_HASH.to_owned(), hash.clone());
-    Current::ToWrite(Action::CreateNew {
-        target: Target::new("apps/v1", "controllerrevisions", &namespace, ""),
-        object: json!({
-            "apiVersion": "apps/v1",
-            "kind": "ControllerRevision",
-            "metadata": {
-                "name": format!("{name}-{hash}"),
-                "namespace": namespace,
-                "labels": labels,
-                // Includes the change cause shown by `kubectl rollout history`.
-                "annotations": owner.meta().annotations,
-                "ownerReferences": [controller_reference(owner)],
-            },
-            "data": data,
-            "revision": newest + 1,
-        }),
-    })
+    let object = json!({
+        "metadata": {
+            "name": format!("{name}-{hash}"),
+            "namespace": namespace,
+            "labels": labels,
+            // Includes the change cause shown by `kubectl rollout history`.
+            "annotations": owner.meta().annotations,
+            "ownerReferences": [controller_reference(owner)],
+        },
+        "data": data,
+        "revision": newest + 1,
+    });
+    Current::ToWrite(Action::create_new::<ControllerRevision>(&namespace, object))
 }
 
 /// Deletes the oldest unused revisions beyond `limit`. A negative limit retains all of them.

@@ -5,9 +5,9 @@ use std::cmp::{Ordering, Reverse};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::kube::Resource;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -79,12 +79,10 @@ pub fn seconds_between(from: Timestamp, to: Timestamp) -> i64 {
 }
 
 /// Builds a pod from a template, with `owner` as its controller and name prefix.
-pub fn from_template<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTemplateSpec) -> Value {
+pub fn from_template<O: Kind>(owner: &O, template: &PodTemplateSpec) -> Value {
     let name = owner.meta().name.clone().unwrap_or_default();
     let meta = template.metadata.clone().unwrap_or_default();
     json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
         "metadata": {
             "generateName": format!("{name}-"),
             "namespace": owner.meta().namespace,
@@ -98,9 +96,8 @@ pub fn from_template<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTem
 }
 
 /// Returns an action that creates `pod` in its owner's namespace.
-pub fn create<O: Resource<DynamicType = ()>>(owner: &O, pod: Value) -> Action {
-    let namespace = owner.meta().namespace.as_deref().unwrap_or_default();
-    Action::CreateNew { target: Target::new("v1", "pods", namespace, ""), object: pod }
+pub fn create<O: Kind>(owner: &O, pod: Value) -> Action {
+    Action::create_new::<Pod>(owner.meta().namespace.as_deref().unwrap_or_default(), pod)
 }
 
 /// Returns a force deletion, for pods that have no running containers or no kubelet.
@@ -133,14 +130,7 @@ pub fn mark_disrupted(
     if let Some(phase) = phase {
         status["phase"] = json!(phase);
     }
-    Action::Patch {
-        target: Target::of(pod),
-        subresource: "status",
-        patch: json!({
-            "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
-            "status": status,
-        }),
-    }
+    Action::patch_exact(pod, "status", json!({"status": status}))
 }
 
 /// A failed pod creation or deletion.
@@ -153,7 +143,7 @@ pub struct Failure {
 }
 
 /// Returns the event for the result of a pod creation or deletion, and the failure if there was one.
-pub fn event<O: Resource<DynamicType = ()>>(
+pub fn event<O: Kind>(
     owner: &O,
     action: &Action,
     result: ActionResult<'_>,

@@ -21,8 +21,8 @@ use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::{claim_phase, patch_status};
-use crate::framework::action::{Action, Target};
+use super::{claim_key, claim_phase, patch_status};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Queue, Runnable};
 use crate::pod_gc::is_out_of_service;
@@ -133,9 +133,7 @@ impl VolumeAttacher {
     }
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let volumes = self.volumes.list();
-        let mut keys: BTreeSet<_> =
-            volumes.iter().filter(|v| csi(v).is_some()).map(|v| ObjectKey::of(v.as_ref())).collect();
+        let mut keys = BTreeSet::from_iter(lookup::keys_where(&self.volumes, |volume| csi(volume).is_some()));
         for attachment in self.attachments.list() {
             keys.extend(
                 attachment.spec.source.persistent_volume_name.iter().map(|name| ObjectKey::new("", name)),
@@ -158,9 +156,7 @@ impl VolumeAttacher {
         let Some(volume) = self.volumes.get(key) else {
             return plan_orphans(&key.name, &attachments, &Vec::from_iter(nodes), now);
         };
-        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-        let claim =
-            ObjectKey::new(claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
+        let claim = claim_key(&volume).unwrap_or_default();
         let driver = csi(&volume).and_then(|csi| self.drivers.get(&ObjectKey::new("", &csi.driver)));
         plan(&View {
             volume: &volume,
@@ -212,9 +208,7 @@ pub fn plan(view: &View<'_>) -> Plan {
             (Some(pods), Some(error)) => {
                 let cause = error.message.as_deref().unwrap_or_default();
                 let message = format!("AttachVolume.Attach failed for volume {name:?} : {cause}");
-                for pod in pods {
-                    actions.push(Action::warning(*pod, "FailedAttachVolume", message.clone()));
-                }
+                actions.extend(attach_failed(pods, &message));
             }
             (Some(pods), None) if attachment.status.as_ref().is_none_or(|status| !status.attached) => {
                 if attachment.metadata.creation_timestamp.is_none() {
@@ -229,9 +223,7 @@ pub fn plan(view: &View<'_>) -> Plan {
                      CSI driver to attach volume {}",
                     csi.driver, csi.volume_handle
                 );
-                actions.extend(
-                    pods.iter().map(|pod| Action::warning(*pod, "FailedAttachVolume", message.clone())),
-                );
+                actions.extend(attach_failed(pods, &message));
             }
             (None, _) if attachment.metadata.deletion_timestamp.is_some() => {}
             // The node's use of the volume does not depend on it, unless a mount has begun to wait for it.
@@ -256,22 +248,17 @@ pub fn plan(view: &View<'_>) -> Plan {
         if is_exclusive(view.volume) && !attached.is_empty() {
             let others = users.iter().filter(|(other, _)| attached.contains(*other));
             let message = multi_attach_error(name, others.flat_map(|(_, pods)| pods.iter().copied()));
-            for pod in pods {
-                actions.push(Action::warning(*pod, "FailedAttachVolume", message.clone()));
-            }
+            actions.extend(attach_failed(pods, &message));
             continue;
         }
         attached.insert(*node);
-        actions.push(Action::Create {
-            target: Target::new("storage.k8s.io/v1", "volumeattachments", "", ""),
-            object: json!({
-                "apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment",
-                "metadata": {"name": attachment_name(csi, node)},
-                "spec": {
-                    "attacher": csi.driver, "nodeName": node, "source": {"persistentVolumeName": name},
-                },
-            }),
+        let object = json!({
+            "metadata": {"name": attachment_name(csi, node)},
+            "spec": {
+                "attacher": csi.driver, "nodeName": node, "source": {"persistentVolumeName": name},
+            },
         });
+        actions.push(Action::create::<VolumeAttachment>("", object));
     }
     Plan { actions, requeue_after: delays.into_iter().min() }
 }
@@ -314,6 +301,10 @@ fn plan_orphans(
 /// Returns the attach error of a volume that is not attached.
 fn attach_error(attachment: &VolumeAttachment) -> Option<&VolumeError> {
     attachment.status.as_ref().filter(|status| !status.attached)?.attach_error.as_ref()
+}
+
+fn attach_failed(pods: &[&Pod], message: &str) -> Vec<Action> {
+    pods.iter().map(|pod| Action::warning(*pod, "FailedAttachVolume", message.to_owned())).collect()
 }
 
 /// Returns how long the volume must stay attached to `node` although no pod there needs it, or `None` if it can be
@@ -460,10 +451,9 @@ pub fn plan_node_status(
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         // The trailing space matches upstream.
         let message = format!("AttachVolume.Attach succeeded for volume {name:?} ");
-        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
-        let claim = claim_ref.name.unwrap_or_default();
-        for pod in pods_in(&claim_ref.namespace.unwrap_or_default()) {
-            if needed_on_node(&pod) == Some(node_name) && claim_names(&pod).contains(&claim) {
+        let claim = claim_key(volume).unwrap_or_default();
+        for pod in pods_in(&claim.namespace) {
+            if needed_on_node(&pod) == Some(node_name) && claim_names(&pod).contains(&claim.name) {
                 actions.push(Action::normal(pod.as_ref(), "SuccessfulAttachVolume", message.clone()));
             }
         }

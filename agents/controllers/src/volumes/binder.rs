@@ -15,10 +15,10 @@ use client::volume_claims::{
 };
 use client::{Informer, Informers, ObjectKey, quantity};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{claim_phase, patch, patch_status, provision, volume_phase};
-use crate::framework::action::{Action, ActionResult};
+use super::{claim_key, claim_phase, patch, patch_status, provision, volume_phase};
+use crate::framework::action::{Action, ActionResult, reference};
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
 
@@ -47,11 +47,8 @@ pub fn controller(informers: &Informers) -> Runnable {
     let cached_claims = claims.clone();
     builder.on_change(&volumes, move |change, queue| {
         let Some(volume) = change.latest() else { return };
-        match volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()) {
-            Some(claim_ref) => queue.add(ObjectKey::new(
-                claim_ref.namespace.unwrap_or_default(),
-                claim_ref.name.unwrap_or_default(),
-            )),
+        match claim_key(volume) {
+            Some(claim) => queue.add(claim),
             // An available volume may match any unbound claim.
             None => {
                 for claim in cached_claims.list().iter().filter(|claim| claim_phase(claim) != "Bound") {
@@ -149,7 +146,7 @@ pub fn plan(view: &View<'_>) -> Plan {
     // The claim is pre-bound to a specific volume.
     match by_name(named) {
         Some(volume) if is_reserved_for(volume, claim) => bind(volume, claim).into(),
-        Some(volume) if volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none()) => {
+        Some(volume) if claim_key(volume).is_none() => {
             if satisfies(volume, claim) {
                 return bind(volume, claim).into();
             }
@@ -267,14 +264,6 @@ fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Vec<Action>
     actions
 }
 
-fn reference(claim: &PersistentVolumeClaim) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "namespace": claim.metadata.namespace, "name": claim.metadata.name, "uid": claim.metadata.uid,
-        "resourceVersion": claim.metadata.resource_version,
-    })
-}
-
 /// Verifies an existing binding, and marks the claim `Lost` if the binding is broken.
 fn check_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Vec<Action> {
     let lost = |reason, message: &str| {
@@ -294,10 +283,7 @@ fn check_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>)
     }
     match volume {
         None => lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!"),
-        Some(volume) if volume.spec.as_ref().is_none_or(|spec| spec.claim_ref.is_none()) => {
-            bind(volume, claim)
-        }
-        Some(volume) if is_reserved_for(volume, claim) => bind(volume, claim),
+        Some(volume) if claim_key(volume).is_none() || is_reserved_for(volume, claim) => bind(volume, claim),
         Some(_) => {
             lost("ClaimMisbound", "Two claims are bound to the same volume, this one is bound incorrectly")
         }
@@ -307,6 +293,7 @@ fn check_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>)
 #[cfg(test)]
 mod tests {
     use client::volume_claims::{LOCAL_PATH, LOCAL_PATH_DIR};
+    use serde_json::Value;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use client::{Informers, ObjectKey};
 use cluster_probes::Mutant;
 use serde_json::json;
 
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 use crate::framework::controller_ref::{controller_reference, is_controlled_by};
@@ -90,18 +90,15 @@ pub fn plan(pod: &Pod, claim: &dyn Fn(&str) -> Option<PersistentVolumeClaim>) ->
             }
             None => {
                 let labels = template.metadata.clone().unwrap_or_default();
-                actions.push(Action::Create {
-                    target: Target::new("v1", "persistentvolumeclaims", &namespace, ""),
-                    object: json!({
-                        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-                        "metadata": {
-                            "name": name, "namespace": namespace,
-                            "labels": labels.labels, "annotations": labels.annotations,
-                            "ownerReferences": [controller_reference(pod)],
-                        },
-                        "spec": template.spec,
-                    }),
+                let object = json!({
+                    "metadata": {
+                        "name": name, "namespace": namespace,
+                        "labels": labels.labels, "annotations": labels.annotations,
+                        "ownerReferences": [controller_reference(pod)],
+                    },
+                    "spec": template.spec,
                 });
+                actions.push(Action::create::<PersistentVolumeClaim>(&namespace, object));
             }
         }
     }

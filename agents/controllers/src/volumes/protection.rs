@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
+use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use client::k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::kube::Resource;
 use client::volume_claims::{claim_name, claim_names, is_owned_by_pod};
 use client::{Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{claim_phase, patch, volume_phase};
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
 use crate::util::lookup;
@@ -135,9 +135,7 @@ fn update_unused(claim: &PersistentVolumeClaim, pods: &[Arc<Pod>], now: Timestam
         "type": "Unused", "status": status, "reason": reason, "message": message, "lastTransitionTime": Time(now),
     }));
     // The resizer and the kubelet write to the same list.
-    let metadata = json!({"resourceVersion": claim.metadata.resource_version});
-    let patch = json!({"metadata": metadata, "status": {"conditions": conditions}});
-    Some(Action::Patch { target: Target::of(claim), subresource: "status", patch })
+    Some(Action::patch_version(claim, "status", json!({"status": {"conditions": conditions}})))
 }
 
 /// Returns whether any pod uses a claim. Unscheduled pods do not count, because a kubelet would reject a
@@ -161,7 +159,7 @@ fn is_shut_down(pod: &Pod) -> bool {
 }
 
 /// Removes the finalizer from an object that is being deleted and is not in use.
-pub fn protect<K: Resource<DynamicType = ()>>(object: &K, finalizer: &str, is_used: bool) -> Option<Action> {
+pub fn protect<K: Kind>(object: &K, finalizer: &str, is_used: bool) -> Option<Action> {
     let finalizers = object.meta().finalizers.clone().unwrap_or_default();
     let has_finalizer = finalizers.iter().any(|present| present == finalizer);
     if object.meta().deletion_timestamp.is_none() || !has_finalizer || is_used {

@@ -6,15 +6,17 @@
 
 use std::sync::Arc;
 
-use client::k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
+use client::ObjectKey;
+use client::k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use client::k8s_openapi::api::storage::v1::StorageClass;
+use client::kube::ResourceExt;
 use client::volume_claims::{
     LOCAL_PATH, LOCAL_PATH_DIR, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE, annotation,
 };
 use serde_json::{Value, json};
 
 use super::{PROVISIONER, PROVISIONER_BETA, patch};
-use crate::framework::action::{Action, Target};
+use crate::framework::action::Action;
 
 /// The volume annotation that names the node holding the directory.
 pub const ON_NODE: &str = "xebec.io/node";
@@ -85,22 +87,13 @@ pub fn provision(
             actions.push(Action::warning(claim, "ProvisioningFailed", message));
         }
         Some(Ok(volume)) => {
-            let (namespace, name) = identity(claim);
             let message =
-                format!("External provisioner is provisioning volume for claim \"{namespace}/{name}\"");
+                format!("External provisioner is provisioning volume for claim \"{}\"", ObjectKey::of(claim));
             actions.push(Action::normal(claim, "Provisioning", message));
-            actions.push(Action::Create {
-                target: Target::new("v1", "persistentvolumes", "", ""),
-                object: volume,
-            });
+            actions.push(Action::create::<PersistentVolume>("", volume));
         }
     }
     actions
-}
-
-fn identity(claim: &PersistentVolumeClaim) -> (&str, &str) {
-    let meta = &claim.metadata;
-    (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
 fn local_path(
@@ -136,15 +129,13 @@ fn local_path(
         Some(Some(node)) => node,
     };
     let node_name = node.metadata.name.as_deref().unwrap_or_default();
-    let dir = node.metadata.annotations.as_ref().and_then(|all| all.get(LOCAL_PATH_DIR));
+    let dir = node.annotations().get(LOCAL_PATH_DIR);
     let dir = dir.ok_or_else(|| ProvisionError::NoDirectory(node_name.to_owned()))?;
-    let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME));
+    let label = node.labels().get(HOSTNAME);
     let hostname = label.map_or(node_name, String::as_str);
-    let (namespace, claim_name) = identity(claim);
+    let ObjectKey { namespace, name: claim_name } = ObjectKey::of(claim);
     let name = format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default());
     Ok(json!({
-        "apiVersion": "v1",
-        "kind": "PersistentVolume",
         "metadata": {"name": name, "annotations": {PROVISIONED_BY: LOCAL_PATH, ON_NODE: node_name}},
         "spec": {
             "accessModes": modes,
@@ -196,8 +187,7 @@ mod tests {
         assert_eq!(spec["persistentVolumeReclaimPolicy"], "Retain");
         let term = &spec["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0];
         assert_eq!(term["values"], json!(["host-n"]));
-        let typed: Result<client::k8s_openapi::api::core::v1::PersistentVolume, _> =
-            serde_json::from_value(volume);
+        let typed: Result<PersistentVolume, _> = serde_json::from_value(volume);
         assert!(typed.is_ok());
     }
 

@@ -9,7 +9,7 @@ use client::{Informers, ObjectKey};
 use serde_json::{Value, json};
 
 use super::provision::ON_NODE;
-use super::{patch, patch_status, volume_phase};
+use super::{claim_key, patch, patch_status, volume_phase};
 use crate::framework::action::{Action, Target};
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
@@ -45,13 +45,7 @@ pub fn controller(informers: &Informers) -> Runnable {
     });
     builder.plan_with(move |key, _| {
         let Some(volume) = volumes.get(key) else { return Plan::default() };
-        let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
-        let claim = claim_ref.and_then(|claim_ref| {
-            claims.get(&ObjectKey::new(
-                claim_ref.namespace.unwrap_or_default(),
-                claim_ref.name.unwrap_or_default(),
-            ))
-        });
+        let claim = claim_key(&volume).and_then(|claim| claims.get(&claim));
         let node = location(&volume).and_then(|(node, _)| nodes.get(&ObjectKey::new("", node)));
         plan(&volume, claim.as_deref(), node.as_deref()).into()
     })
@@ -86,8 +80,7 @@ pub fn plan(
     let claim = claim.filter(|claim| claim.metadata.uid.as_deref() == Some(uid.as_str()));
     let Some(claim) = claim else {
         if !matches!(volume_phase(volume), "Released" | "Failed") {
-            let (namespace, name) =
-                (claim_ref.namespace.unwrap_or_default(), claim_ref.name.unwrap_or_default());
+            let ObjectKey { namespace, name } = claim_key(volume).unwrap_or_default();
             // The claim cache may lag behind the volume cache.
             let target = Target::new("v1", "persistentvolumeclaims", namespace, name);
             let mut actions = vec![Action::VerifyAbsent { target, uid }];

@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::framework::action::{ActionError, ContentReport, Target};
-use crate::framework::request::{JSON, RequestError, send_as};
+use crate::framework::request::{JSON, RequestError, send};
 
 /// The number of objects listed per attempt. Any others are handled by the next attempt.
 const PAGE_SIZE: usize = 500;
@@ -83,7 +83,7 @@ async fn delete_resource(
     resource: &ApiResource,
 ) -> Result<ContentReport, ActionError> {
     let mut report = ContentReport::default();
-    let target = |name: &str| Target::new(resource.api_version(), resource.plural.clone(), namespace, name);
+    let target = |name: &str| Target::discovered(resource, namespace, name);
     let collection = target("").path();
     let is_deleted_at_once = resource.supports(&["deletecollection"]);
     let name = format!("{}.{}", resource.plural, resource.group);
@@ -102,7 +102,7 @@ async fn delete_resource(
     };
     let mut failed = false;
     for path in paths {
-        match send_as::<IgnoredAny>(client, Method::DELETE, &path, JSON, Some(&options)).await {
+        match send::<IgnoredAny>(client, Method::DELETE, &path, JSON, Some(&options)).await {
             Ok(_) | Err(RequestError::Status { code: 404, .. }) => {}
             Err(RequestError::Status { code: 412, .. }) => return Err(ActionError::Fenced),
             Err(_) => failed = true,
@@ -125,7 +125,7 @@ async fn delete_resource(
 }
 
 async fn list(client: &Client, collection: &str, limit: usize) -> Result<Vec<Item>, RequestError> {
-    let page: Page = send_as(client, Method::GET, &format!("{collection}?limit={limit}"), JSON, None).await?;
+    let page: Page = send(client, Method::GET, &format!("{collection}?limit={limit}"), JSON, None).await?;
     Ok(page.items.unwrap_or_default())
 }
 

@@ -26,7 +26,7 @@ pub(super) async fn count(client: &Client, group_resource: &str, namespace: &str
         .into_iter()
         .find(|resource| resource.is_namespaced && resource.group_resource() == group_resource)
         .ok_or_else(|| CountError::UnknownResource(group_resource.to_owned()))?;
-    let path = Target::new(resource.api_version(), resource.plural, namespace, "").path();
+    let path = Target::discovered(&resource, namespace, "").path();
     total(&get(client, &format!("{path}?limit=1")).await?)
 }
 
