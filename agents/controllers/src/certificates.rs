@@ -166,6 +166,7 @@ fn write(request: &CertificateSigningRequest, subresource: &'static str, change:
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     /// Parses `CN|O,O|DNS` instead of PEM and signs every request.
     struct FakeSigner;
@@ -203,7 +204,7 @@ mod tests {
         by: (&str, &str),
         status: Value,
     ) -> CertificateSigningRequest {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "csr", "uid": "c", "creationTimestamp": "1970-01-01T00:00:00Z"},
             "spec": {
                 "signerName": format!("kubernetes.io/{signer}"), "usages": usages,
@@ -211,7 +212,6 @@ mod tests {
             },
             "status": status,
         }))
-        .expect("valid request")
     }
 
     fn outcome(request: &CertificateSigningRequest, second: i64) -> String {
@@ -231,8 +231,7 @@ mod tests {
                         .expect("valid message")
                         .to_owned(),
                     certificate => {
-                        let ByteString(pem) =
-                            serde_json::from_value(certificate.clone()).expect("valid base64");
+                        let ByteString(pem) = typed(certificate.clone());
                         String::from_utf8(pem).expect("valid UTF-8")
                     }
                 }

@@ -61,6 +61,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::test_support::{patch_of, typed};
 
     fn role(name: &str, label: Option<&str>, resources: &[&str], aggregated: bool) -> Arc<ClusterRole> {
         let rules: Vec<Value> =
@@ -72,7 +73,7 @@ mod tests {
         if aggregated {
             role["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {"to-it": "true"}}]});
         }
-        Arc::new(serde_json::from_value(role).expect("valid ClusterRole"))
+        typed(role)
     }
 
     #[test]
@@ -81,10 +82,7 @@ mod tests {
             let it = role("it", None, own, true);
             let mut all = vec![it.clone()];
             all.extend_from_slice(others);
-            let written = plan(&it, &all).map(|action| match action {
-                Action::Patch { patch, .. } => patch["rules"].clone(),
-                other => panic!("expected a patch, got {other:?}"),
-            });
+            let written = plan(&it, &all).map(|action| patch_of(&action)["rules"].clone());
             let expected = expected.map(|all| {
                 all.iter().map(|r| json!({"verbs": ["get"], "resources": [r]})).collect::<Value>()
             });

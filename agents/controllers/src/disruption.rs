@@ -288,25 +288,22 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::test_support::typed;
 
     fn pod(name: &str, ready: bool, owner: Option<&str>) -> Arc<Pod> {
         let owners = owner.map(|uid| {
             json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": uid, "uid": uid, "controller": true}])
         });
-        Arc::new(
-            serde_json::from_value(json!({
-                "metadata": {"name": name, "namespace": "ns", "uid": name, "ownerReferences": owners},
-                "status": {"conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}]},
-            }))
-            .expect("valid Pod"),
-        )
+        typed(json!({
+            "metadata": {"name": name, "namespace": "ns", "uid": name, "ownerReferences": owners},
+            "status": {"conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}]},
+        }))
     }
 
     fn planned(spec: Value, status: Value, pods: &[Arc<Pod>]) -> (Value, Vec<&'static str>, Plan) {
-        let budget: PodDisruptionBudget = serde_json::from_value(json!({
+        let budget: PodDisruptionBudget = typed(json!({
             "metadata": {"name": "b", "namespace": "ns", "generation": 1}, "spec": spec, "status": status,
-        }))
-        .expect("valid budget");
+        }));
         let scale = |owner: &OwnerReference| (owner.uid == "rs").then(|| ("rs".to_owned(), 4));
         let now = Timestamp::from_second(1000).expect("valid timestamp");
         let planned = plan(&View { budget: &budget, pods, scale: &scale, now });

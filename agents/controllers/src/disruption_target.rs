@@ -60,24 +60,24 @@ pub fn plan(pod: &Pod, now: Timestamp) -> Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::{at, patch_of, typed};
 
     #[test]
     fn stale_condition_is_reset() {
         let check = |reason: &str, phase: &str, second: i64, again: Option<u64>, is_reset: bool| {
-            let pod: Pod = serde_json::from_value(json!({
+            let pod: Pod = typed(json!({
                 "metadata": {"name": "p", "namespace": "ns"},
                 "status": {"phase": phase, "conditions": [
                     {"type": "Ready", "status": "True"},
                     {"type": TYPE, "status": "True", "reason": reason,
                         "lastTransitionTime": "1970-01-01T00:00:00Z"}]},
-            }))
-            .expect("valid Pod");
-            let planned = plan(&pod, Timestamp::from_second(second).expect("valid timestamp"));
+            }));
+            let planned = plan(&pod, at(second));
             assert_eq!(planned.requeue_after.map(|left| left.as_secs()), again);
-            let status = planned.actions.first().map(|action| match action {
-                Action::Patch { patch, .. } => patch["status"]["conditions"][1]["status"].clone(),
-                other => panic!("expected a patch, got {other:?}"),
-            });
+            let status = planned
+                .actions
+                .first()
+                .map(|action| patch_of(action)["status"]["conditions"][1]["status"].clone());
             assert_eq!(status, is_reset.then(|| json!("False")));
         };
         check("EvictionByEvictionAPI", "Running", 100, Some(20), false);

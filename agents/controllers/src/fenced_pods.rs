@@ -152,9 +152,10 @@ fn delete(pod: &Pod, now: Timestamp) -> Vec<Action> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value};
+    use serde_json::Value;
 
     use super::*;
+    use crate::test_support::typed;
 
     /// Plans for a node whose Lease lists all pods but `plain`, and describes the writes.
     fn writes(phase: Phase, taints: Value) -> Vec<String> {
@@ -165,13 +166,14 @@ mod tests {
         let lease = json!({"metadata": {"name": "a", "annotations": {ANNOTATION: record.encode()}},
             "spec": {"renewTime": "1970-01-01T00:00:00.000000Z"}});
         let pod = |name: &str, node: &str, phase: &str| {
-            let pod = json!({"metadata": {"name": name, "uid": name}, "spec": {"nodeName": node, "containers": []},
-                "status": {"phase": phase}});
-            Arc::new(from_value::<Pod>(pod).expect("a pod"))
+            typed::<Arc<Pod>>(
+                json!({"metadata": {"name": name, "uid": name}, "spec": {"nodeName": node, "containers": []},
+                "status": {"phase": phase}}),
+            )
         };
         let actions = plan(&View {
-            node: &from_value(node).expect("a node"),
-            lease: Some(&from_value(lease).expect("a lease")),
+            node: &typed(node),
+            lease: Some(&typed(lease)),
             pods: &|| {
                 vec![
                     pod("armed", "a", "Running"),

@@ -79,14 +79,11 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-
-    fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).expect("valid timestamp")
-    }
+    use crate::test_support::{at, typed};
 
     /// Checks the written spec and the requeue delay in seconds, and returns the written object.
     fn check(found: Option<Value>, now: i64, expected: Option<Value>, again: u64) -> Value {
-        let lease: Option<Lease> = found.map(|found| serde_json::from_value(found).expect("valid Lease"));
+        let lease: Option<Lease> = found.map(|found| typed(found));
         let planned = plan("xebec-leader", "master-2", lease.as_ref(), at(now));
         assert_eq!(planned.requeue_after, Some(Duration::from_secs(again)));
         let written = planned.actions.first().map(|action| match action {

@@ -50,6 +50,8 @@ pub mod ttl_after_finished;
 pub mod volumes;
 
 #[cfg(test)]
+mod test_support;
+#[cfg(test)]
 mod tests;
 
 use std::sync::Arc;

@@ -158,16 +158,14 @@ fn conditions(old: &[NamespaceCondition], report: &ContentReport, now: Timestamp
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::{deleted_at, typed};
 
     fn namespace(terminating: bool, finalizers: &[&str]) -> Namespace {
-        let mut object = json!({
+        typed(json!({
             "apiVersion": "v1", "kind": "Namespace",
-            "metadata": {"name": "ns", "resourceVersion": "5"}, "spec": {"finalizers": finalizers},
-        });
-        if terminating {
-            object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        }
-        serde_json::from_value(object).expect("valid namespace")
+            "metadata": {"name": "ns", "resourceVersion": "5",
+                         "deletionTimestamp": deleted_at(terminating)}, "spec": {"finalizers": finalizers},
+        }))
     }
 
     fn remaining(pods: usize) -> ContentReport {

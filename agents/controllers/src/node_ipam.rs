@@ -101,16 +101,16 @@ pub fn plan(nodes: &[Arc<Node>], config: &CidrConfig) -> Vec<Action> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     fn check(pods: &str, mask: u8, reserved: &str, nodes: &[Option<&str>], expected: &[&str]) {
         let nodes: Vec<Arc<Node>> = nodes
             .iter()
             .enumerate()
             .map(|(index, cidr)| {
-                let node = json!({
+                typed(json!({
                     "metadata": {"name": format!("n{index}"), "uid": "u"}, "spec": {"podCIDR": cidr},
-                });
-                Arc::new(serde_json::from_value(node).expect("valid Node"))
+                }))
             })
             .collect();
         let pods = parse_cidr(pods).expect("valid CIDR");

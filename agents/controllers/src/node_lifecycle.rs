@@ -376,13 +376,13 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::test_support::{at, patch_of, typed};
 
     fn node(name: &str, ready: &str, taints: Value) -> Node {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": name}, "spec": {"taints": taints},
             "status": {"conditions": [{"type": "Ready", "status": ready}]},
         }))
-        .expect("valid Node")
     }
 
     fn may_evict(node: &Node, all: &[Arc<Node>]) -> bool {
@@ -394,20 +394,16 @@ mod tests {
     }
 
     fn planned(node: &Node, seconds_since_heartbeat: u64, may_evict: bool) -> Vec<Action> {
-        let now = Timestamp::from_second(1000).expect("valid timestamp");
+        let now = at(1000);
         let since_heartbeat = Duration::from_secs(seconds_since_heartbeat);
         plan(&View { node, since_heartbeat, pods: Vec::new(), may_evict, grace: GRACE, now })
     }
 
     fn check_taints(ready: &str, taints: Value, may_evict: bool, expected: Option<&[(&str, &str)]>) {
         let actions = planned(&node("n", ready, taints), 1, may_evict);
-        let after: Option<Vec<(String, String)>> = actions.first().map(|action| match action {
-            Action::Patch { patch, .. } => {
-                let taints: Vec<Taint> =
-                    serde_json::from_value(patch["spec"]["taints"].clone()).expect("valid taints");
-                taints.into_iter().map(|taint| (taint.key, taint.effect)).collect()
-            }
-            other => panic!("expected a patch, got {other:?}"),
+        let after: Option<Vec<(String, String)>> = actions.first().map(|action| {
+            let taints: Vec<Taint> = typed(patch_of(action)["spec"]["taints"].clone());
+            taints.into_iter().map(|taint| (taint.key, taint.effect)).collect()
         });
         let expected = expected.map(|taints| {
             taints.iter().map(|(key, effect)| ((*key).to_owned(), (*effect).to_owned())).collect::<Vec<_>>()
@@ -461,7 +457,7 @@ mod tests {
             "metadata": {"name": "p", "namespace": "ns"},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
         });
-        let pod: Arc<Pod> = Arc::new(serde_json::from_value(pod).expect("valid Pod"));
+        let pod: Arc<Pod> = typed(pod);
         for (ready, marked) in [("True", 0), ("False", 0), ("Unknown", 1)] {
             let (node, pods) = (node("n", ready, json!([])), vec![pod.clone()]);
             let now = Timestamp::UNIX_EPOCH;

@@ -155,26 +155,19 @@ pub fn plan(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::{at, deleted_at, typed};
 
     fn pod(name: &str, node: &str, phase: &str, terminating: bool) -> Arc<Pod> {
-        let mut object = json!({
-            "metadata": {"name": name, "namespace": "ns", "uid": name},
+        typed(json!({
+            "metadata": {"name": name, "namespace": "ns", "uid": name,
+                         "deletionTimestamp": deleted_at(terminating)},
             "spec": {"nodeName": node, "containers": []}, "status": {"phase": phase},
-        });
-        if terminating {
-            object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        }
-        Arc::new(serde_json::from_value(object).expect("valid Pod"))
+        }))
     }
 
     fn check(pods: &[Arc<Pod>], missing: &[(&str, i64)], expected: &[&str]) {
-        let now = Timestamp::from_second(1000).expect("valid timestamp");
-        let missing = missing
-            .iter()
-            .map(|(node, ago)| {
-                ((*node).to_owned(), Timestamp::from_second(1000 - ago).expect("valid timestamp"))
-            })
-            .collect();
+        let now = at(1000);
+        let missing = missing.iter().map(|(node, ago)| ((*node).to_owned(), at(1000 - ago))).collect();
         let actions = plan(pods, &missing, &BTreeSet::from(["lost".to_owned()]), 1, now);
         let described: Vec<String> = actions
             .iter()
@@ -204,12 +197,11 @@ mod tests {
     #[test]
     fn out_of_service_requires_taint_and_not_ready() {
         let check = |taint: &str, ready: &str, expected: bool| {
-            let node = json!({
+            let node: Node = typed(json!({
                 "metadata": {"name": "n"},
                 "spec": {"taints": [{"key": taint, "effect": "NoExecute"}]},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]},
-            });
-            let node: Node = serde_json::from_value(node).expect("valid Node");
+            }));
             assert_eq!(is_out_of_service(&node), expected, "{taint} {ready}");
         };
         check(OUT_OF_SERVICE, "Unknown", true);

@@ -261,16 +261,16 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::test_support::typed;
 
     fn set(replicas: i32) -> ReplicaSet {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "web-1", "namespace": "ns", "uid": "rs", "generation": 3},
             "spec": {
                 "replicas": replicas, "selector": {"matchLabels": {"app": "a"}},
                 "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": []}},
             },
         }))
-        .expect("valid ReplicaSet")
     }
 
     fn pod(name: &str, state: &str) -> Arc<Pod> {
@@ -290,7 +290,7 @@ mod tests {
             "orphan" => object["metadata"]["ownerReferences"] = json!([]),
             _ => {}
         }
-        Arc::new(serde_json::from_value(object).expect("valid Pod"))
+        typed(object)
     }
 
     fn planned(set: &ReplicaSet, pods: Vec<Arc<Pod>>, failure: Option<&Failure>) -> Vec<Action> {
@@ -337,7 +337,7 @@ mod tests {
         let mut set = json!(set(i32::MAX));
         let env = vec![json!({"name": "a"}); 20_000];
         set["spec"]["template"]["spec"]["containers"] = json!([{"name": "c", "env": env}]);
-        let actions = planned(&serde_json::from_value(set).expect("valid ReplicaSet"), vec![], None);
+        let actions = planned(&typed(set), vec![], None);
         assert!(matches!(actions.last(), Some(Action::Batch(creates)) if creates.len() == 1));
     }
 
@@ -360,18 +360,17 @@ mod tests {
             "observedGeneration": 3, "terminatingReplicas": 1,
         });
         assert_eq!(status, expected);
-        set.status = serde_json::from_value(status).expect("valid status");
+        set.status = typed(status);
         assert_eq!(planned(&set, pods, None), []);
     }
 
     #[test]
     fn replication_controller_syncs_like_a_replica_set() {
-        let set: ReplicationController = serde_json::from_value(json!({
+        let set: ReplicationController = typed(json!({
             "metadata": {"name": "old", "namespace": "ns", "uid": "rc", "generation": 1},
             "spec": {"replicas": 1, "selector": {"app": "a"},
                 "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": []}}},
-        }))
-        .expect("valid ReplicationController");
+        }));
         let now = Timestamp::UNIX_EPOCH;
         let planned = plan(&View { set: &set, pods: vec![], related: vec![], failure: None, now });
         let [Action::Update { object, .. }, Action::Batch(creates)] = &planned.actions[..] else {

@@ -265,16 +265,15 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::test_support::{at, typed};
 
     fn used(spec: Value, content: &Content) -> Value {
-        let quota: ResourceQuota =
-            serde_json::from_value(json!({"metadata": {"name": "q", "namespace": "ns"}, "spec": spec}))
-                .expect("valid quota");
-        let now = Timestamp::from_second(1000).expect("valid timestamp");
+        let quota: ResourceQuota = typed(json!({"metadata": {"name": "q", "namespace": "ns"}, "spec": spec}));
+        let now = at(1000);
         match plan(&quota, content, now) {
             Some(Action::Update { subresource: "status", object, .. }) => {
                 assert_eq!(object["status"]["hard"], spec["hard"]);
-                let written = serde_json::from_value(object).expect("valid quota");
+                let written = typed(object);
                 assert_eq!(plan(&written, content, now), None, "a second sync must be a no-op");
                 json!(written.status.expect("valid status").used)
             }
@@ -284,8 +283,7 @@ mod tests {
 
     fn content() -> Content {
         let pod = |name: &str, phase: &str, spec: Value| {
-            let pod = json!({"metadata": {"name": name}, "spec": spec, "status": {"phase": phase}});
-            Arc::new(serde_json::from_value(pod).expect("valid Pod"))
+            typed(json!({"metadata": {"name": name}, "spec": spec, "status": {"phase": phase}}))
         };
         let container = json!({"name": "c", "resources": {
             "requests": {"cpu": "250m", "memory": "64Mi"}, "limits": {"cpu": "1"}}});
@@ -300,8 +298,8 @@ mod tests {
                 pod("c", "Succeeded", json!({"containers": [container]})),
                 pod("d", "Running", json!({"containers": [{"name": "c"}], "activeDeadlineSeconds": 5})),
             ],
-            services: vec![Arc::new(serde_json::from_value(service).expect("valid Service"))],
-            claims: vec![Arc::new(serde_json::from_value(claim).expect("valid claim"))],
+            services: vec![typed(service)],
+            claims: vec![typed(claim)],
             counts: BTreeMap::from([
                 ("secrets".to_owned(), 3),
                 ("jobs.batch".to_owned(), 2),
@@ -340,13 +338,12 @@ mod tests {
     #[test]
     fn uncountable_resource_keeps_its_previous_usage() {
         let amounts = |count: &str, pods: &str| json!({"count/widgets.example.com": count, "pods": pods});
-        let quota = json!({
+        let quota = typed(json!({
             "metadata": {"name": "q", "namespace": "ns"},
             "spec": {"hard": amounts("9", "9")},
             "status": {"hard": amounts("9", "9"), "used": amounts("5", "7")},
-        });
-        let quota = serde_json::from_value(quota).expect("valid quota");
-        let planned = plan(&quota, &content(), Timestamp::from_second(1000).expect("valid timestamp"));
+        }));
+        let planned = plan(&quota, &content(), at(1000));
         let Some(Action::Update { object, .. }) = planned else { panic!("expected a status update") };
         assert_eq!(object["status"]["used"], amounts("5", "3"));
     }

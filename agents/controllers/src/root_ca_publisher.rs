@@ -69,14 +69,7 @@ pub fn plan_root_ca(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn namespace(terminating: bool) -> Namespace {
-        let mut object = json!({"metadata": {"name": "ns"}});
-        if terminating {
-            object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        }
-        serde_json::from_value(object).expect("valid namespace")
-    }
+    use crate::test_support::{namespace, typed};
 
     #[test]
     fn root_ca_is_published_and_repaired() {
@@ -84,7 +77,7 @@ mod tests {
         let [Action::Create { object, .. }] = &created[..] else {
             panic!("expected a creation, got {created:?}")
         };
-        let mut map: ConfigMap = serde_json::from_value(object.clone()).expect("valid ConfigMap");
+        let mut map: ConfigMap = typed(object.clone());
         assert_eq!(plan_root_ca(Some(&namespace(false)), Some(&map), "PEM"), []);
         map.data.get_or_insert_default().insert("ca.crt".to_owned(), "other".to_owned());
         let repaired = plan_root_ca(Some(&namespace(false)), Some(&map), "PEM");

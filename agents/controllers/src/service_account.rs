@@ -46,14 +46,7 @@ pub fn plan_account(namespace: Option<&Namespace>, account: Option<&ServiceAccou
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn namespace(terminating: bool) -> Namespace {
-        let mut object = json!({"metadata": {"name": "ns"}});
-        if terminating {
-            object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        }
-        serde_json::from_value(object).expect("valid namespace")
-    }
+    use crate::test_support::namespace;
 
     #[test]
     fn active_namespaces_get_a_default_account() {

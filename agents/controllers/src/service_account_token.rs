@@ -129,6 +129,7 @@ fn populate(secret: &Secret, account: &ServiceAccount, root_ca_pem: &str, token:
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     fn secret(uid: Option<&str>, data: &[(&str, &str)]) -> Secret {
         let mut annotations = json!({ACCOUNT_NAME: "bot"});
@@ -137,24 +138,21 @@ mod tests {
         }
         let data: BTreeMap<&str, ByteString> =
             data.iter().map(|(key, value)| (*key, ByteString(value.as_bytes().to_vec()))).collect();
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "s", "namespace": "ns", "uid": "secret", "annotations": annotations},
             "type": "kubernetes.io/service-account-token", "data": data,
         }))
-        .expect("valid Secret")
     }
 
     fn check(secret: &Secret, account: Option<&str>, expected: &str) {
-        let account = account.map(|uid| {
-            serde_json::from_value::<ServiceAccount>(json!({"metadata": {"name": "bot", "uid": uid}}))
-                .expect("valid account")
-        });
+        let account =
+            account.map(|uid| typed::<ServiceAccount>(json!({"metadata": {"name": "bot", "uid": uid}})));
         let outcome = match &plan(secret, account.as_ref(), "PEM")[..] {
             [] => "nothing".to_owned(),
             [Action::CreateNew { target, .. }] => target.path(),
             [Action::VerifyAbsent { .. }, Action::Delete { .. }] => "deleted".to_owned(),
             [Action::Update { object, .. }] => {
-                let repaired: Secret = serde_json::from_value(object.clone()).expect("valid Secret");
+                let repaired: Secret = typed(object.clone());
                 assert_eq!(annotation(&repaired, ACCOUNT_UID), Some("1"));
                 assert_eq!(plan(&repaired, account.as_ref(), "PEM"), []);
                 "repaired".to_owned()

@@ -132,16 +132,16 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::test_support::typed;
 
     fn node(time_added: Option<&str>) -> Node {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "n"},
             "spec": {"taints": [
                 {"key": "k", "effect": "NoExecute", "timeAdded": time_added},
                 {"key": "other", "effect": "NoSchedule"},
             ]},
         }))
-        .expect("valid Node")
     }
 
     #[test]
@@ -158,11 +158,10 @@ mod tests {
     }
 
     fn check(tolerations: Value, evicted: bool, again_seconds: Option<u64>) {
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = typed(json!({
             "metadata": {"name": "p", "namespace": "ns", "uid": "p"},
             "spec": {"nodeName": "n", "tolerations": tolerations, "containers": []},
-        }))
-        .expect("valid Pod");
+        }));
         let now = Timestamp::from_second(110).expect("valid timestamp");
         let taints = timestamped_taints(&node(Some("1970-01-01T00:01:40Z")), &[], now);
         let planned = plan(&taints, &[Arc::new(pod)], now);

@@ -39,18 +39,18 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::test_support::{at, typed};
 
     #[test]
     fn finished_job_is_deleted_after_its_ttl() {
         let check = |ttl: Value, condition: &str, now, deleted: bool, again: Option<u64>| {
-            let job: Job = serde_json::from_value(json!({
+            let job: Job = typed(json!({
                 "metadata": {"name": "j", "namespace": "ns", "uid": "j"},
                 "spec": {"ttlSecondsAfterFinished": ttl, "template": {}},
                 "status": {"conditions": [{"type": condition, "status": "True",
                     "lastTransitionTime": "1970-01-01T00:01:40Z"}]},
-            }))
-            .expect("valid Job");
-            let planned = plan(&job, Timestamp::from_second(now).expect("valid timestamp"));
+            }));
+            let planned = plan(&job, at(now));
             assert_eq!(
                 (planned.actions.len() == 1, planned.requeue_after.map(|left| left.as_secs())),
                 (deleted, again)

@@ -191,14 +191,14 @@ fn eviction_time(result: &DeviceRequestAllocationResult, taint: &DeviceTaint) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     fn tainting(key: &str, node: Option<&str>, generation: i64) -> Arc<ResourceSlice> {
-        let slice = json!({"spec": {
+        typed(json!({"spec": {
             "driver": "d.io", "nodeName": node,
             "pool": {"name": "p", "generation": generation, "resourceSliceCount": 1},
             "devices": [{"name": "gpu", "taints": [{"key": key, "effect": NO_EXECUTE}]}],
-        }});
-        Arc::new(serde_json::from_value(slice).expect("a valid slice"))
+        }}))
     }
 
     #[test]

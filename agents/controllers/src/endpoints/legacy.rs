@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::{Informers, ObjectKey};
 use client::k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
 };
+use client::{Informers, ObjectKey};
 use serde_json::json;
 
 use super::backends::{self, Port};
@@ -132,30 +132,27 @@ fn endpoint_port(port: Port) -> EndpointPort {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::{deleted_at, typed};
 
     fn pod(name: &str, ready: &str, terminating: bool) -> Arc<Pod> {
-        let mut object = json!({
-            "metadata": {"name": name, "namespace": "ns", "labels": {"app": "a"}},
+        typed(json!({
+            "metadata": {"name": name, "namespace": "ns", "labels": {"app": "a"},
+                         "deletionTimestamp": deleted_at(terminating)},
             "spec": {"containers": []},
             "status": {"podIP": format!("10.0.0.{}", name.len()),
                 "conditions": [{"type": "Ready", "status": ready}]},
-        });
-        if terminating {
-            object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        }
-        Arc::new(serde_json::from_value(object).expect("valid Pod"))
+        }))
     }
 
     fn check(publish: bool, pods: &[Arc<Pod>], ready: usize, not_ready: usize) {
-        let service: Service = serde_json::from_value(json!({
+        let service: Service = typed(json!({
             "metadata": {"name": "web", "namespace": "ns"},
             "spec": {"selector": {"app": "a"}, "ports": [{"port": 80}], "publishNotReadyAddresses": publish},
-        }))
-        .expect("valid Service");
+        }));
         let Some(Action::CreateNew { object, .. }) = plan(&service, pods, None) else {
             panic!("expected a creation")
         };
-        let created: Endpoints = serde_json::from_value(object).expect("valid Endpoints");
+        let created: Endpoints = typed(object);
         let count = |addresses: Option<&Vec<EndpointAddress>>| addresses.map_or(0, Vec::len);
         let subset = created.subsets.iter().flatten().next();
         let counts = subset.map_or((0, 0), |subset| {

@@ -136,20 +136,19 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::test_support::typed;
 
     fn endpoints(labels: Value, ready: &[&str], not_ready: &[&str]) -> Endpoints {
         let list = |all: &[&str]| all.iter().map(|ip| json!({"ip": ip})).collect::<Value>();
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "db", "namespace": "ns", "uid": "e", "labels": labels},
             "subsets": [{"addresses": list(ready), "notReadyAddresses": list(not_ready),
                 "ports": [{"name": "sql", "port": 5432, "protocol": "TCP"}]}],
         }))
-        .expect("valid Endpoints")
     }
 
     fn service(selector: Value) -> Service {
-        let service = json!({"metadata": {"name": "db", "namespace": "ns"}, "spec": {"selector": selector}});
-        serde_json::from_value(service).expect("valid Service")
+        typed(json!({"metadata": {"name": "db", "namespace": "ns"}, "spec": {"selector": selector}}))
     }
 
     fn slices(actions: Vec<Action>) -> Vec<Value> {
@@ -174,19 +173,15 @@ mod tests {
         assert_eq!(v4["ports"], json!([{"name": "sql", "protocol": "TCP", "port": 5432}]));
         assert_eq!(v4["metadata"]["labels"], json!({"l": "1", SERVICE_NAME: "db", MANAGED_BY: MANAGER}));
         assert_eq!(v4["metadata"]["ownerReferences"][0]["kind"], "Endpoints");
-        let existing: Vec<Arc<EndpointSlice>> = created
-            .iter()
-            .map(|slice| Arc::new(serde_json::from_value(slice.clone()).expect("valid slice")))
-            .collect();
+        let existing: Vec<Arc<EndpointSlice>> = created.iter().map(|slice| typed(slice.clone())).collect();
         assert_eq!(plan(Some(&endpoints), Some(&service(json!(null))), &existing), []);
     }
 
     #[test]
     fn slices_are_deleted_when_mirroring_does_not_apply() {
-        let slice: EndpointSlice = serde_json::from_value(json!({
+        let slice: EndpointSlice = typed(json!({
             "metadata": {"name": "db-x", "namespace": "ns", "uid": "x"}, "addressType": "IPv4", "endpoints": [],
-        }))
-        .expect("valid slice");
+        }));
         let slices = [Arc::new(slice)];
         let check = |endpoints: Option<Endpoints>, service: Option<Service>| {
             let actions = plan(endpoints.as_ref(), service.as_ref(), &slices);

@@ -324,13 +324,13 @@ fn hints(service: &Service, node: Option<&str>, zone: Option<&str>) -> Option<En
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     fn service(ports: Value) -> Service {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "web", "namespace": "ns", "uid": "s", "labels": {"l": "1"}},
             "spec": {"selector": {"app": "a"}, "ports": ports, "ipFamilies": ["IPv4"]},
         }))
-        .expect("valid Service")
     }
 
     fn http() -> Value {
@@ -339,17 +339,14 @@ mod tests {
 
     fn pod(index: usize, ready: bool) -> Arc<Pod> {
         let status = if ready { "True" } else { "False" };
-        Arc::new(
-            serde_json::from_value(json!({
-                "metadata": {"name": format!("p{index}"), "namespace": "ns", "uid": format!("p{index}"),
-                    "labels": {"app": "a"}},
-                "spec": {"nodeName": "n", "containers": [
-                    {"name": "c", "ports": [{"name": "web", "containerPort": 8080}]}]},
-                "status": {"podIP": format!("10.0.0.{index}"),
-                    "conditions": [{"type": "Ready", "status": status}]},
-            }))
-            .expect("valid Pod"),
-        )
+        typed(json!({
+            "metadata": {"name": format!("p{index}"), "namespace": "ns", "uid": format!("p{index}"),
+                "labels": {"app": "a"}},
+            "spec": {"nodeName": "n", "containers": [
+                {"name": "c", "ports": [{"name": "web", "containerPort": 8080}]}]},
+            "status": {"podIP": format!("10.0.0.{index}"),
+                "conditions": [{"type": "Ready", "status": status}]},
+        }))
     }
 
     /// Applies actions as the API server would, and returns their number.
@@ -359,11 +356,11 @@ mod tests {
             match action {
                 Action::CreateNew { mut object, .. } => {
                     object["metadata"]["name"] = json!(format!("web-{}", slices.len()));
-                    slices.push(Arc::new(serde_json::from_value(object).expect("valid slice")));
+                    slices.push(typed(object));
                 }
                 Action::Update { target, object, .. } => {
                     slices.retain(|slice| slice.metadata.name.as_deref() != Some(&target.name));
-                    slices.push(Arc::new(serde_json::from_value(object).expect("valid slice")));
+                    slices.push(typed(object));
                 }
                 Action::Delete { target, .. } => {
                     slices.retain(|slice| slice.metadata.name.as_deref() != Some(&target.name));

@@ -128,23 +128,19 @@ mod tests {
     use client::k8s_openapi::api::core::v1::Pod;
 
     use super::*;
+    use crate::test_support::{patch_of, typed};
 
     fn check(labels: Value, owners: Value, owned: usize, new_owners: Option<Value>) {
-        let owner: ReplicaSet = serde_json::from_value(json!({"metadata": {"name": "rs", "uid": "u"}}))
-            .expect("valid ReplicaSet");
-        let pod: Pod = serde_json::from_value(json!({
+        let owner: ReplicaSet = typed(json!({"metadata": {"name": "rs", "uid": "u"}}));
+        let pod: Pod = typed(json!({
             "metadata": {"name": "p", "uid": "p", "labels": labels, "ownerReferences": owners},
-        }))
-        .expect("valid Pod");
-        let selector: LabelSelector =
-            serde_json::from_value(json!({"matchLabels": {"app": "a"}})).expect("valid selector");
+        }));
+        let selector: LabelSelector = typed(json!({"matchLabels": {"app": "a"}}));
         let selector = workload_selector(&selector).expect("non-empty selector");
         let claimed = claim(&owner, &selector, vec![Arc::new(pod)]);
         assert_eq!(claimed.owned.len(), owned);
-        let patched = claimed.changes.first().map(|change| match change {
-            Action::Patch { patch, .. } => patch["metadata"]["ownerReferences"].clone(),
-            other => panic!("expected a patch, got {other:?}"),
-        });
+        let patched =
+            claimed.changes.first().map(|change| patch_of(change)["metadata"]["ownerReferences"].clone());
         assert_eq!(patched, new_owners);
     }
 
@@ -153,7 +149,7 @@ mod tests {
         let name = |api_version: &str| {
             let owner = json!({"apiVersion": api_version, "kind": "ReplicaSet", "name": "rs", "uid": "u",
                 "controller": true});
-            let meta = serde_json::from_value(json!({"ownerReferences": [owner]})).expect("valid metadata");
+            let meta = typed(json!({"ownerReferences": [owner]}));
             controller_name::<ReplicaSet>(&meta)
         };
         assert_eq!(name("apps/v1").as_deref(), Some("rs"));

@@ -370,6 +370,7 @@ impl Graph {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     fn resource(group: &str, kind: &str) -> ApiResource {
         ApiResource {
@@ -395,7 +396,7 @@ mod tests {
                     "blockOwnerDeletion": true})
             })
             .collect();
-        let meta = |value: Value| serde_json::from_value::<ObjectMeta>(value).expect("valid metadata");
+        let meta = |value: Value| typed::<ObjectMeta>(value);
         graph.put(Node::new(
             pods,
             &meta(json!({"name": "p", "namespace": "ns", "uid": "p", "ownerReferences": owners})),
@@ -470,7 +471,7 @@ mod tests {
                     "blockOwnerDeletion": blocks || *name != "a"});
                 let meta = json!({"name": name, "namespace": "ns", "uid": name, "ownerReferences": [owner],
                     "deletionTimestamp": DELETED_AT, "finalizers": [FOREGROUND]});
-                graph.put(Node::new(pods, &serde_json::from_value(meta).expect("valid metadata")));
+                graph.put(Node::new(pods, &typed(meta)));
             }
             graph
         };

@@ -228,6 +228,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::test_support::{at, typed};
 
     fn spec(behavior: Value) -> HorizontalPodAutoscalerSpec {
         let target = json!({"kind": "Deployment", "name": "web"});
@@ -235,7 +236,7 @@ mod tests {
         if !behavior.is_null() {
             spec["behavior"] = behavior;
         }
-        serde_json::from_value(spec).expect("valid spec")
+        typed(spec)
     }
 
     /// Each step is (seconds, current, proposed, expected replicas, expected `ScalingLimited` reason).
@@ -243,7 +244,7 @@ mod tests {
         let spec = spec(behavior);
         let mut history = History::default();
         for (second, current, proposed, expected, reason) in steps {
-            let now = Timestamp::from_second(10_000 + second).expect("valid timestamp");
+            let now = at(10_000 + second);
             let limited = limit(&spec, &mut history, *current, *proposed, now);
             assert_eq!((limited.replicas, limited.limit.1), (*expected, *reason), "at {second}");
             if *expected != *current {

@@ -286,6 +286,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::test_support::{deleted_at, typed};
 
     /// Each pod requests 100m of CPU and is given as (state, usage); `None` means no sample.
     fn check(goal: MetricGoal, pods: &[(&str, Option<i64>)], expected: Result<i32, &str>) {
@@ -302,16 +303,13 @@ mod tests {
                 let ready = if *state == "unready" { "False" } else { "True" };
                 let start = if *state == "new" { "1970-01-01T02:46:30Z" } else { "1970-01-01T00:00:00Z" };
                 let request = if *state == "no-request" { json!({}) } else { json!({"cpu": "100m"}) };
-                let mut pod = json!({
-                    "metadata": {"name": name},
+                typed(json!({
+                    "metadata": {"name": name,
+                                 "deletionTimestamp": deleted_at(*state == "terminating")},
                     "spec": {"containers": [{"name": "c", "resources": {"requests": request}}]},
                     "status": {"phase": if *state == "pending" { "Pending" } else { "Running" }, "startTime": start,
                         "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": start}]},
-                });
-                if *state == "terminating" {
-                    pod["metadata"]["deletionTimestamp"] = json!("1970-01-01T00:00:00Z");
-                }
-                Arc::new(serde_json::from_value(pod).expect("valid Pod"))
+                }))
             })
             .collect();
         let proposal = propose(&CalculatorInput {

@@ -113,12 +113,11 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::test_support::typed;
 
     fn check(rules: Value, expected: FailureEffect) {
-        let spec: JobSpec =
-            serde_json::from_value(json!({"podFailurePolicy": {"rules": rules}, "template": {}}))
-                .expect("valid JobSpec");
-        let pod: Pod = serde_json::from_value(json!({
+        let spec: JobSpec = typed(json!({"podFailurePolicy": {"rules": rules}, "template": {}}));
+        let pod: Pod = typed(json!({
             "metadata": {"name": "p", "namespace": "ns"},
             "status": {
                 "phase": "Failed",
@@ -128,8 +127,7 @@ mod tests {
                     {"name": "main", "state": {"terminated": {"exitCode": 42}}},
                 ],
             },
-        }))
-        .expect("valid Pod");
+        }));
         assert_eq!(evaluate(&spec, &pod), expected);
     }
 
@@ -154,8 +152,7 @@ mod tests {
     #[test]
     fn success_policy_matches_indexes_or_count() {
         let check = |rule: Value, succeeded: &str, met: bool| {
-            let policy: SuccessPolicy =
-                serde_json::from_value(json!({"rules": [rule]})).expect("valid policy");
+            let policy: SuccessPolicy = typed(json!({"rules": [rule]}));
             let found = success_rule(Some(&policy), 10, &Indexes::parse(succeeded, 10));
             assert_eq!(found.is_some(), met, "{policy:?} with {succeeded}");
         };

@@ -121,14 +121,14 @@ mod tests {
     use client::k8s_openapi::api::apps::v1::DaemonSet;
 
     use super::*;
+    use crate::test_support::typed;
 
     #[test]
     fn revision_copies_the_change_cause() {
         let annotations = json!({"kubernetes.io/change-cause": "a new image"});
-        let set: DaemonSet = serde_json::from_value(json!({
+        let set: DaemonSet = typed(json!({
             "metadata": {"name": "ds", "namespace": "ns", "uid": "ds", "annotations": annotations},
-        }))
-        .expect("valid DaemonSet");
+        }));
         let Current::ToWrite(Action::CreateNew { object, .. }) =
             current(&set, &PodTemplateSpec::default(), &[], None)
         else {

@@ -255,6 +255,7 @@ fn restarts(pod: &Pod) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     fn pod(uid: &str, node: &str, phase: &str, ready_at: Option<&str>, cost: Option<&str>) -> Pod {
         let mut object = json!({
@@ -269,7 +270,7 @@ mod tests {
         if let Some(cost) = cost {
             object["metadata"]["annotations"] = json!({DELETION_COST: cost});
         }
-        serde_json::from_value(object).expect("valid Pod")
+        typed(object)
     }
 
     fn check(first: (&Pod, usize), second: (&Pod, usize)) {

@@ -26,12 +26,12 @@ pub fn hash(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     #[test]
     fn hashes_differ_by_template_and_by_collision() {
-        let template = |name: &str| -> PodTemplateSpec {
-            serde_json::from_value(json!({"metadata": {"labels": {"app": name}}})).expect("valid template")
-        };
+        let template =
+            |name: &str| -> PodTemplateSpec { typed(json!({"metadata": {"labels": {"app": name}}})) };
         let one = template_hash(&template("a"), None);
         assert_eq!(one, template_hash(&template("a"), None));
         assert_ne!(one, template_hash(&template("b"), None));

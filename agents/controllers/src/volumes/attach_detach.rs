@@ -466,16 +466,16 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::test_support::{deleted_at, typed};
 
     fn volume(mode: &str) -> PersistentVolume {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "v"},
             "spec": {
                 "accessModes": [mode], "csi": {"driver": "csi.example.com", "volumeHandle": "vol-1"},
                 "claimRef": {"namespace": "ns", "name": "data"},
             },
         }))
-        .expect("valid volume")
     }
 
     #[test]
@@ -493,35 +493,30 @@ mod tests {
                 json!({"type": "Ready", "status": ready, "lastTransitionTime": "1970-01-01T00:00:00Z"});
             let node = json!({"spec": {"taints": [{"key": taint, "effect": "NoExecute"}]},
                 "status": {"volumesInUse": [in_use], "conditions": [ready]}});
-            let (node, now) =
-                (serde_json::from_value(node).expect("a Node"), Timestamp::constant(seconds, 0));
+            let (node, now) = (typed(node), Timestamp::constant(seconds, 0));
             let delay = detach_delay(csi(&volume).expect("a CSI volume"), &node, now);
             assert_eq!(delay.map(|delay| delay.as_secs()), expected, "{node:?}");
         }
     }
 
     fn pod(name: &str, node: &str, more: Value) -> Arc<Pod> {
-        let mut pod = json!({
-            "metadata": {"name": name, "namespace": "ns"},
+        typed(json!({
+            "metadata": {"name": name, "namespace": "ns",
+                         "deletionTimestamp": deleted_at(more["deleted"] == true)},
             "spec": {"nodeName": node, "containers": [],
                 "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]},
             "status": more,
-        });
-        if more["deleted"] == true {
-            pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        }
-        Arc::new(serde_json::from_value(pod).expect("valid Pod"))
+        }))
     }
 
     fn attachment(node: &str, is_attached: bool) -> Arc<VolumeAttachment> {
         let volume = volume("ReadWriteOnce");
         let name = attachment_name(csi(&volume).expect("valid CSI volume"), node);
-        let attachment = json!({
+        typed(json!({
             "metadata": {"name": name},
             "spec": {"attacher": "csi.example.com", "nodeName": node, "source": {"persistentVolumeName": "v"}},
             "status": {"attached": is_attached},
-        });
-        Arc::new(serde_json::from_value(attachment).expect("valid VolumeAttachment"))
+        }))
     }
 
     /// Returns a short description of each planned action.
@@ -549,8 +544,8 @@ mod tests {
         });
         let actions = plan(&View {
             volume: &volume(mode),
-            driver: Some(&serde_json::from_value(driver).expect("valid CSIDriver")),
-            claim: Some(&serde_json::from_value(claim).expect("valid claim")),
+            driver: Some(&typed(driver)),
+            claim: Some(&typed(claim)),
             pods,
             attachments,
             nodes: Vec::new(),
@@ -563,8 +558,7 @@ mod tests {
             .collect();
         let describe = |action: &Action| match action {
             Action::Create { object, .. } => {
-                let created: VolumeAttachment =
-                    serde_json::from_value(object.clone()).expect("valid attachment");
+                let created: VolumeAttachment = typed(object.clone());
                 assert_eq!(names.get(&created.metadata.name), Some(&created.spec.node_name.as_str()));
                 format!("+{}", created.spec.node_name)
             }
@@ -581,8 +575,7 @@ mod tests {
     fn a_deleted_volume_is_detached_once_its_node_has_unmounted_it() {
         for (handle, deletions) in [("vol-1", 0), ("vol-2", 1)] {
             let in_use = unique_volume_name("csi.example.com", handle);
-            let node = json!({"metadata": {"name": "n1"}, "status": {"volumesInUse": [in_use]}});
-            let node = Arc::new(serde_json::from_value(node).expect("a Node"));
+            let node = typed(json!({"metadata": {"name": "n1"}, "status": {"volumesInUse": [in_use]}}));
             let plan = plan_orphans("v", &[attachment("n1", true)], &[node], Timestamp::UNIX_EPOCH);
             assert_eq!(plan.actions.len(), deletions, "{handle}");
         }
@@ -645,8 +638,8 @@ mod tests {
         let check = |attached_volumes: Value,
                      attachments: &[Arc<VolumeAttachment>],
                      expected: Option<Value>| {
-            let node = json!({"metadata": {"name": "n1"}, "status": {"volumesAttached": attached_volumes}});
-            let node = serde_json::from_value(node).expect("valid Node");
+            let node =
+                typed(json!({"metadata": {"name": "n1"}, "status": {"volumesAttached": attached_volumes}}));
             let find = |_: &str| Some(Arc::new(volume("ReadWriteOnce")));
             let pods =
                 |_: &str| ["n1", "n2"].map(|node| pod(&format!("on-{node}"), node, json!({}))).to_vec();

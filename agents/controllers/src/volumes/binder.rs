@@ -296,6 +296,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::test_support::typed;
 
     fn claim(spec: Value, annotations: Value, phase: &str) -> PersistentVolumeClaim {
         let mut claim = json!({
@@ -307,7 +308,7 @@ mod tests {
         for (key, value) in spec.as_object().into_iter().flatten() {
             claim["spec"][key] = value.clone();
         }
-        serde_json::from_value(claim).expect("valid claim")
+        typed(claim)
     }
 
     fn volume(name: &str, spec: Value, phase: &str) -> Arc<PersistentVolume> {
@@ -319,14 +320,13 @@ mod tests {
         for (key, value) in spec.as_object().into_iter().flatten() {
             volume["spec"][key] = value.clone();
         }
-        Arc::new(serde_json::from_value(volume).expect("valid volume"))
+        typed(volume)
     }
 
     fn class(provisioner: &str, mode: &str) -> StorageClass {
-        serde_json::from_value(json!({
+        typed(json!({
             "metadata": {"name": "c"}, "provisioner": provisioner, "volumeBindingMode": mode,
         }))
-        .expect("valid class")
     }
 
     /// Returns a short description of each planned action.
@@ -365,7 +365,7 @@ mod tests {
             let labels = json!({"kubernetes.io/hostname": name});
             let dir = json!({LOCAL_PATH_DIR: "/data"});
             let node = json!({"metadata": {"name": name, "labels": labels, "annotations": dir}});
-            (name != "gone").then(|| Arc::new(serde_json::from_value(node).expect("valid Node")))
+            (name != "gone").then(|| typed(node))
         });
         assert_eq!(
             describe_plan(&plan(&View { claim, volumes, class, default_class: None, node })),
@@ -422,11 +422,10 @@ mod tests {
     #[test]
     fn default_class_is_assigned_retroactively() {
         let class = |name: &str, day: u8, mark: &str| {
-            let class = json!({"provisioner": "p", "metadata": {
+            typed(json!({"provisioner": "p", "metadata": {
                 "name": name, "creationTimestamp": format!("2026-01-0{day}T00:00:00Z"),
                 "annotations": {IS_DEFAULT[0]: mark},
-            }});
-            Arc::new(serde_json::from_value(class).expect("valid class"))
+            }}))
         };
         let classes = [class("old", 1, "true"), class("new", 2, "true"), class("plain", 3, "false")];
         let default_class = default_class(&classes);

@@ -108,17 +108,17 @@ pub fn plan(pod: &Pod, claim: &dyn Fn(&str) -> Option<PersistentVolumeClaim>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     #[test]
     fn ephemeral_claim_is_created_once() {
         let template =
             json!({"metadata": {"labels": {"l": "1"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = typed(json!({
             "metadata": {"name": "p", "namespace": "ns", "uid": "p"},
             "spec": {"containers": [], "volumes": [
                 {"name": "v", "ephemeral": {"volumeClaimTemplate": template}}, {"name": "e", "emptyDir": {}}]},
-        }))
-        .expect("valid Pod");
+        }));
         let actions = plan(&pod, &|_| None);
         let [Action::Create { object, .. }] = &actions[..] else {
             panic!("expected one claim, got {actions:?}")
@@ -127,7 +127,7 @@ mod tests {
             (&object["metadata"]["name"], &object["metadata"]["labels"]),
             (&json!("p-v"), &json!({"l": "1"}))
         );
-        let created: PersistentVolumeClaim = serde_json::from_value(object.clone()).expect("valid claim");
+        let created: PersistentVolumeClaim = typed(object.clone());
         assert_eq!(plan(&pod, &|_| Some(created.clone())), []);
         let foreign = plan(&pod, &|_| Some(PersistentVolumeClaim::default()));
         assert!(

@@ -172,20 +172,18 @@ pub fn protect<K: Kind>(object: &K, finalizer: &str, is_used: bool) -> Option<Ac
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::{patch_of, typed};
 
     #[test]
     fn finalizer_is_kept_while_in_use() {
         let check = |deleted: bool, used: bool, released: bool| {
             let mut volume: PersistentVolume =
-                serde_json::from_value(json!({"metadata": {"name": "v", "finalizers": ["own", VOLUME]}}))
-                    .expect("valid volume");
+                typed(json!({"metadata": {"name": "v", "finalizers": ["own", VOLUME]}}));
             if deleted {
                 volume.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
             }
-            let left = protect(&volume, VOLUME, used).map(|action| match action {
-                Action::Patch { patch, .. } => patch["metadata"]["finalizers"].clone(),
-                other => panic!("expected a patch, got {other:?}"),
-            });
+            let left = protect(&volume, VOLUME, used)
+                .map(|action| patch_of(&action)["metadata"]["finalizers"].clone());
             assert_eq!(left, released.then(|| json!(["own"])));
         };
         check(true, false, true);
@@ -204,11 +202,11 @@ mod tests {
             for (key, value) in more.as_object().into_iter().flatten() {
                 pod["metadata"][key] = value.clone();
             }
-            let pod: Arc<Pod> = Arc::new(serde_json::from_value(pod).expect("valid Pod"));
+            let pod: Arc<Pod> = typed(pod);
             let owner =
                 json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "p", "controller": true});
-            let claim = json!({"metadata": {"name": claim, "ownerReferences": [owner]}});
-            let claim: PersistentVolumeClaim = serde_json::from_value(claim).expect("valid claim");
+            let claim: PersistentVolumeClaim =
+                typed(json!({"metadata": {"name": claim, "ownerReferences": [owner]}}));
             assert_eq!(is_used(&claim, &[pod]), expected, "{node} {more}");
         };
         check("data", "n", json!({}), true);

@@ -162,18 +162,17 @@ fn local_path(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     #[test]
     fn volume_has_node_affinity() {
-        let claim = serde_json::from_value(json!({
+        let claim = typed(json!({
             "metadata": {"name": "data", "namespace": "ns", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
-        }))
-        .expect("valid claim");
-        let class = serde_json::from_value(json!({
+        }));
+        let class = typed(json!({
             "metadata": {"name": "local-path"}, "provisioner": LOCAL_PATH, "reclaimPolicy": "Retain",
-        }))
-        .expect("valid class");
+        }));
         let node = serde_json::from_value(json!({"metadata": {
             "name": "n", "labels": {HOSTNAME: "host-n"}, "annotations": {LOCAL_PATH_DIR: "/data/local-path"},
         }}));
@@ -187,16 +186,13 @@ mod tests {
         assert_eq!(spec["persistentVolumeReclaimPolicy"], "Retain");
         let term = &spec["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0];
         assert_eq!(term["values"], json!(["host-n"]));
-        let typed: Result<PersistentVolume, _> = serde_json::from_value(volume);
-        assert!(typed.is_ok());
+        typed::<PersistentVolume>(volume);
     }
 
     #[test]
     fn claim_gets_current_and_beta_provisioner_annotations() {
-        let claim = json!({"metadata": {"name": "data", "namespace": "ns"}});
-        let claim = serde_json::from_value(claim).expect("valid claim");
-        let class = json!({"metadata": {"name": "c"}, "provisioner": "example.com/p"});
-        let class = serde_json::from_value(class).expect("valid class");
+        let claim = typed(json!({"metadata": {"name": "data", "namespace": "ns"}}));
+        let class = typed(json!({"metadata": {"name": "c"}, "provisioner": "example.com/p"}));
         let actions = provision(&claim, &class, &None);
         let Some(Action::Patch { patch, .. }) = actions.first() else { panic!("{actions:?}") };
         let expected = json!({

@@ -192,6 +192,7 @@ fn request_removal(node: &Node, dir: &str) -> Option<Vec<Action>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_support::typed;
 
     fn check(volume: Value, claim: Option<(&str, &str)>, expected: &[&str]) {
         let mut object = json!({"metadata": {"name": "v", "uid": "v"}});
@@ -199,21 +200,10 @@ mod tests {
             let location = if key == "annotations" { &mut object["metadata"] } else { &mut object };
             location[key] = value.clone();
         }
-        let volume = serde_json::from_value(object).expect("valid volume");
+        let volume = typed(object);
         let claim = claim.map(|(uid, named)| {
-            let claim = json!({"metadata": {"name": "data", "namespace": "ns", "uid": uid}, "spec": {"volumeName": named}});
-            serde_json::from_value(claim).expect("valid claim")
+            typed(json!({"metadata": {"name": "data", "namespace": "ns", "uid": uid}, "spec": {"volumeName": named}}))
         });
-        let describe = |action: &Action| match action {
-            Action::Patch { subresource: "status", patch, .. } => {
-                patch["status"]["phase"].as_str().unwrap_or_default().to_owned()
-            }
-            Action::Patch { patch, .. } => patch["spec"].to_string(),
-            Action::Delete { .. } => "deleted".to_owned(),
-            Action::VerifyAbsent { .. } => "verified".to_owned(),
-            Action::Event { reason, .. } => (*reason).to_owned(),
-            other => panic!("unexpected action: {other:?}"),
-        };
         let described: Vec<String> = plan(&volume, claim.as_ref(), None).iter().map(describe).collect();
         assert_eq!(described, expected);
     }
@@ -224,6 +214,22 @@ mod tests {
             "spec": {"claimRef": claim_ref, "persistentVolumeReclaimPolicy": policy},
             "status": {"phase": phase}, "annotations": annotations,
         })
+    }
+
+    fn describe(action: &Action) -> String {
+        let text = match action {
+            Action::Patch { subresource: "status", patch, .. } => patch["status"]["phase"].as_str(),
+            Action::Patch { target, patch, .. } if target.plural == "nodes" => {
+                patch["metadata"]["annotations"][REMOVE_DIRS].as_str()
+            }
+            Action::Patch { patch, .. } if patch["spec"].is_object() => return patch["spec"].to_string(),
+            Action::Patch { .. } => Some("asked"),
+            Action::Delete { .. } => Some("deleted"),
+            Action::VerifyAbsent { .. } => Some("verified"),
+            Action::Event { reason, .. } => Some(*reason),
+            other => panic!("unexpected action: {other:?}"),
+        };
+        text.unwrap_or_default().to_owned()
     }
 
     #[test]
@@ -263,20 +269,11 @@ mod tests {
             if requested {
                 volume["metadata"]["annotations"][REMOVAL_REQUESTED] = json!("yes");
             }
-            let volume = serde_json::from_value(volume).expect("valid volume");
+            let volume = typed(volume);
             let node = listed.map(|listed| {
                 let annotations = json!({REMOVE_DIRS: listed});
-                let node = json!({"metadata": {"name": "n", "annotations": annotations}});
-                serde_json::from_value::<Node>(node).expect("valid Node")
+                typed::<Node>(json!({"metadata": {"name": "n", "annotations": annotations}}))
             });
-            let describe = |action: &Action| match action {
-                Action::Patch { target, patch, .. } if target.plural == "nodes" => {
-                    patch["metadata"]["annotations"][REMOVE_DIRS].as_str().unwrap_or_default().to_owned()
-                }
-                Action::Patch { .. } => "asked".to_owned(),
-                Action::Delete { .. } => "deleted".to_owned(),
-                other => panic!("unexpected action: {other:?}"),
-            };
             let described: Vec<String> = plan(&volume, None, node.as_ref()).iter().map(describe).collect();
             assert_eq!(described, expected, "{requested} {listed:?}");
         };
@@ -291,25 +288,14 @@ mod tests {
     #[test]
     fn directory_is_removed_when_volume_is_deleted_before_its_claim() {
         let check = |policy: &str, expected: &[&str]| {
-            let volume = json!({
+            let volume = typed(json!({
                 "metadata": {"name": "pvc-u", "uid": "v", "deletionTimestamp": "2026-01-01T00:00:00Z",
                     "annotations": {PROVISIONED_BY: LOCAL_PATH, ON_NODE: "n"}},
                 "spec": {"claimRef": {"namespace": "ns", "name": "data", "uid": "u"},
                     "persistentVolumeReclaimPolicy": policy, "hostPath": {"path": "/data/pvc-u_ns_data"}},
                 "status": {"phase": "Bound"},
-            });
-            let volume = serde_json::from_value(volume).expect("valid volume");
-            let node: Node = serde_json::from_value(json!({"metadata": {"name": "n"}})).expect("valid Node");
-            let describe = |action: &Action| match action {
-                Action::VerifyAbsent { .. } => "verified".to_owned(),
-                Action::Patch { target, patch, .. } if target.plural == "nodes" => {
-                    patch["metadata"]["annotations"][REMOVE_DIRS].as_str().unwrap_or_default().to_owned()
-                }
-                Action::Patch { patch, .. } => {
-                    patch["status"]["phase"].as_str().unwrap_or_default().to_owned()
-                }
-                other => panic!("unexpected action: {other:?}"),
-            };
+            }));
+            let node: Node = typed(json!({"metadata": {"name": "n"}}));
             let described: Vec<String> = plan(&volume, None, Some(&node)).iter().map(describe).collect();
             assert_eq!(described, expected, "{policy}");
         };
