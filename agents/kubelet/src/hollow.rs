@@ -20,7 +20,7 @@ use crate::config::{Containerd, KubeletConfig, ServerConfig};
 use crate::cri::Readiness;
 use crate::host::MachineInfo;
 use crate::node::lease;
-use crate::node::machine::Reserved;
+use crate::node::machine::NodeResources;
 use crate::node::status::{self, NodeObservation};
 use crate::node::status_updater::next_report;
 use crate::plan::sync_state::SyncState;
@@ -59,7 +59,8 @@ impl HollowKubelet {
         config.has_local_path = false;
         config.node_labels.insert(taint.key.clone(), taint.value.clone().unwrap_or_default());
         config.node_taints.push(taint);
-        let mut node = status::object(&config, &MACHINE, MACHINE.unreserved(Reserved::default()), env::now());
+        let mut node =
+            status::object(&config, &MACHINE, MACHINE.unreserved(NodeResources::default()), env::now());
         node.status = Some(node_status(&config, &NodeStatus::default()));
         let mut backoff = lease::RETRY;
         while let Err(error) = Api::all(informers.client()).create(&PostParams::default(), &node).await {
@@ -151,8 +152,8 @@ fn node_status(config: &KubeletConfig, old: &NodeStatus) -> NodeStatus {
         is_shutting_down: false,
         problems: Vec::new(),
     };
-    let status =
-        status::status(config, &MACHINE, MACHINE.unreserved(Reserved::default()), &seen, old, env::now());
+    let allocatable = MACHINE.unreserved(NodeResources::default());
+    let status = status::status(config, &MACHINE, allocatable, &seen, old, env::now());
     // With an address, the real nodes of the cluster would route to this one.
     NodeStatus { addresses: None, ..status }
 }

@@ -186,7 +186,7 @@ pub fn run_on(
 /// Parsed eviction thresholds and resource reservations.
 struct Limits {
     thresholds: Vec<eviction::thresholds::Threshold>,
-    reserved: machine::Reserved,
+    reserved: machine::NodeResources,
 }
 
 impl Limits {

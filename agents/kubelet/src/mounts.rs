@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
@@ -13,26 +13,19 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use parking_lot::Mutex;
 
-use crate::tree::{fd_path, remove_tree};
+use crate::tree::{fd_path, if_present, remove_tree};
 
 /// Returns whether `dir` is a mount point.
 pub(crate) fn is_mounted(dir: &Path) -> io::Result<bool> {
-    match dir.canonicalize() {
-        Ok(dir) => Ok(points()?.contains(&dir)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(error),
-    }
+    let Some(dir) = if_present(dir.canonicalize())? else { return Ok(false) };
+    Ok(points()?.contains(&dir))
 }
 
 /// Unmounts everything below `dir`, deepest first.
 ///
 /// Fails if any mount remains. The caller must not remove `dir` then, as that would delete the mounted data.
 pub(crate) fn unmount_below(dir: &Path) -> io::Result<()> {
-    let dir = match dir.canonicalize() {
-        Ok(dir) => dir,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error),
-    };
+    let Some(dir) = if_present(dir.canonicalize())? else { return Ok(()) };
     let below = || -> io::Result<Vec<PathBuf>> {
         let mut below = points()?;
         below.retain(|point| point.starts_with(&dir) && *point != dir);
@@ -62,10 +55,7 @@ pub fn unmount_and_remove(dir: &Path) -> io::Result<()> {
 /// Unmounts and removes the mount points in `dir`. This does not recurse, so a volume's files are safe even if a
 /// program that an earlier attempt has started mounts one meanwhile.
 pub(crate) fn remove_mount_points(dir: &Path) -> io::Result<()> {
-    let points = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        points => points?,
-    };
+    let Some(points) = if_present(fs::read_dir(dir))? else { return Ok(()) };
     unmount_below(dir)?;
     for point in points {
         fs::remove_dir(point?.path())?;

@@ -40,8 +40,6 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 #[derive(Clone)]
 pub(crate) struct RemoteRuntime {
     channel: Channel,
-    runtime: RuntimeServiceClient<Channel>,
-    images: ImageServiceClient<Channel>,
 }
 
 impl RemoteRuntime {
@@ -58,19 +56,14 @@ impl RemoteRuntime {
             code: Code::Unavailable,
             message: format!("failed to connect to {}: {error}", socket.display()),
         })?;
-        let runtime =
-            RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let images = ImageServiceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        Ok(RemoteRuntime { channel, runtime, images })
+        Ok(RemoteRuntime { channel })
     }
 
     /// Returns a client whose runtime is unreachable.
     #[cfg(test)]
     pub(crate) fn unreachable() -> RemoteRuntime {
         let channel = tonic::transport::Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
-        let (runtime, images) = (channel.clone(), channel.clone());
-        let (runtime, images) = (RuntimeServiceClient::new(runtime), ImageServiceClient::new(images));
-        RemoteRuntime { channel, runtime, images }
+        RemoteRuntime { channel }
     }
 
     /// Returns the gRPC channel, for calls to containerd's native services.
@@ -78,26 +71,24 @@ impl RemoteRuntime {
         self.channel.clone()
     }
 
+    fn runtime(&self) -> RuntimeServiceClient<Channel> {
+        RuntimeServiceClient::new(self.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
+    fn image_service(&self) -> ImageServiceClient<Channel> {
+        ImageServiceClient::new(self.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+    }
+
     /// Returns whether the runtime expects cgroup parents as systemd slices.
     pub(crate) async fn uses_systemd_cgroups(&self) -> bool {
-        match call(
-            "runtime_config",
-            CALL_TIMEOUT,
-            self.runtime.clone().runtime_config(cri::RuntimeConfigRequest {}),
-        )
-        .await
-        {
+        match call("runtime_config", self.runtime().runtime_config(cri::RuntimeConfigRequest {})).await {
             Ok(config) => {
                 config.linux.is_some_and(|linux| linux.cgroup_driver() == cri::CgroupDriver::Systemd)
             }
             // containerd 1.x reveals it only in its configuration.
             Err(_) => {
-                let status = call(
-                    "status",
-                    CALL_TIMEOUT,
-                    self.runtime.clone().status(cri::StatusRequest { verbose: true }),
-                )
-                .await;
+                let status =
+                    call("status", self.runtime().status(cri::StatusRequest { verbose: true })).await;
                 status.is_ok_and(|status| {
                     status.info.values().any(|text| text.contains(r#""SystemdCgroup":true"#))
                 })
@@ -109,7 +100,7 @@ impl RemoteRuntime {
     pub(crate) async fn ignores_cdi_devices(&self) -> Result<bool, CriError> {
         let version = self.version().await?;
         let request = cri::StatusRequest { verbose: true };
-        let status = call("status", CALL_TIMEOUT, self.runtime.clone().status(request)).await?;
+        let status = call("status", self.runtime().status(request)).await?;
         let has = |setting| status.info.values().any(|text| text.contains(setting));
         let is_containerd_1 = version.runtime_name == "containerd"
             && version.runtime_version.trim_start_matches('v').starts_with("1.");
@@ -119,8 +110,7 @@ impl RemoteRuntime {
     /// Returns the path of a sandbox's network namespace, or `None` if it uses the host network.
     pub(crate) async fn sandbox_network(&self, id: &str) -> Result<Option<PathBuf>, CriError> {
         let request = cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };
-        let response =
-            call("podsandbox_status", CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await?;
+        let response = call("podsandbox_status", self.runtime().pod_sandbox_status(request)).await?;
         let info = response.info.get("info").map(String::as_str).unwrap_or_default();
         let info: serde_json::Value = serde_json::from_str(info).unwrap_or_default();
         let namespaces = info["runtimeSpec"]["linux"]["namespaces"].as_array();
@@ -131,34 +121,24 @@ impl RemoteRuntime {
     /// Makes the runtime reopen a container's log file after rotation.
     pub(crate) async fn reopen_log(&self, id: &str) -> Result<(), CriError> {
         let request = cri::ReopenContainerLogRequest { container_id: id.to_owned() };
-        call("reopen_container_log", CALL_TIMEOUT, self.runtime.clone().reopen_container_log(request))
-            .await
-            .map(|_| ())
+        call("reopen_container_log", self.runtime().reopen_container_log(request)).await.map(|_| ())
     }
 
     /// Returns the URL of containerd's streaming server for an attach session.
-    pub(crate) async fn attach_url(
-        &self,
-        id: &str,
-        stdin: bool,
-        stdout: bool,
-        stderr: bool,
-        tty: bool,
-    ) -> Result<String, CriError> {
-        let request = cri::AttachRequest { container_id: id.to_owned(), stdin, stdout, stderr, tty };
-        Ok(call("attach", CALL_TIMEOUT, self.runtime.clone().attach(request)).await?.url)
+    pub(crate) async fn attach_url(&self, request: cri::AttachRequest) -> Result<String, CriError> {
+        Ok(call("attach", self.runtime().attach(request)).await?.url)
     }
 
     /// Returns the URL at which the runtime's streaming server runs a command.
     pub(crate) async fn exec_url(&self, request: cri::ExecRequest) -> Result<String, CriError> {
-        Ok(call("exec", CALL_TIMEOUT, self.runtime.clone().exec(request)).await?.url)
+        Ok(call("exec", self.runtime().exec(request)).await?.url)
     }
 
     /// Returns the chain ID of an image, which names the snapshot of its layers, or `None` if it is not
     /// present.
     pub(crate) async fn image_chain(&self, name: &str) -> Result<Option<String>, CriError> {
         let request = cri::ImageStatusRequest { image: Some(image_spec(name)), verbose: true };
-        let response = call("image_status", CALL_TIMEOUT, self.images.clone().image_status(request)).await?;
+        let response = call("image_status", self.image_service().image_status(request)).await?;
         let info =
             response.info.get("info").and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
         Ok(info.and_then(|info| info["chainID"].as_str().map(str::to_owned)))
@@ -166,17 +146,13 @@ impl RemoteRuntime {
 
     pub(crate) async fn remove_image(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemoveImageRequest { image: Some(image_spec(id)) };
-        ignore_not_found(call("remove_image", CALL_TIMEOUT, self.images.clone().remove_image(request)).await)
+        ignore_not_found(call("remove_image", self.image_service().remove_image(request)).await)
     }
 
     /// Returns the disk space used by images, in bytes.
     pub(crate) async fn image_bytes(&self) -> Result<u64, CriError> {
-        let response = call(
-            "image_fs_info",
-            CALL_TIMEOUT,
-            self.images.clone().image_fs_info(cri::ImageFsInfoRequest {}),
-        )
-        .await?;
+        let response =
+            call("image_fs_info", self.image_service().image_fs_info(cri::ImageFsInfoRequest {})).await?;
         let used = response.image_filesystems.into_iter().filter_map(|fs| fs.used_bytes);
         Ok(used.map(|bytes| bytes.value).sum())
     }
@@ -186,12 +162,12 @@ impl RemoteRuntime {
 impl Cri for RemoteRuntime {
     async fn version(&self) -> Result<cri::VersionResponse, CriError> {
         let request = cri::VersionRequest { version: "v1".to_owned() };
-        call("version", Duration::from_secs(10), self.runtime.clone().version(request)).await
+        call_within("version", Duration::from_secs(10), self.runtime().version(request)).await
     }
 
     async fn ready(&self) -> Result<Readiness, CriError> {
         let request = cri::StatusRequest { verbose: false };
-        let response = call("status", STATUS_TIMEOUT, self.runtime.clone().status(request)).await?;
+        let response = call_within("status", STATUS_TIMEOUT, self.runtime().status(request)).await?;
         let has_strict_groups = response.features.is_some_and(|features| features.supplemental_groups_policy);
         let mut readiness = Readiness { has_strict_groups, ..Readiness::default() };
         for handler in response.runtime_handlers {
@@ -215,17 +191,17 @@ impl Cri for RemoteRuntime {
     async fn sandboxes(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::PodSandbox>, CriError> {
         let filter = cri::PodSandboxFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListPodSandboxRequest { filter: Some(filter) };
-        Ok(call("list_podsandbox", CALL_TIMEOUT, self.runtime.clone().list_pod_sandbox(request)).await?.items)
+        Ok(call("list_podsandbox", self.runtime().list_pod_sandbox(request)).await?.items)
     }
 
     async fn sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatusResponse, CriError> {
         let request = cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
-        call("podsandbox_status", CALL_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await
+        call("podsandbox_status", self.runtime().pod_sandbox_status(request)).await
     }
 
     async fn run_sandbox(&self, config: cri::PodSandboxConfig, handler: String) -> Result<String, CriError> {
         let request = cri::RunPodSandboxRequest { config: Some(config), runtime_handler: handler };
-        Ok(call("run_podsandbox", SANDBOX_TIMEOUT, self.runtime.clone().run_pod_sandbox(request))
+        Ok(call_within("run_podsandbox", SANDBOX_TIMEOUT, self.runtime().run_pod_sandbox(request))
             .await?
             .pod_sandbox_id)
     }
@@ -234,9 +210,9 @@ impl Cri for RemoteRuntime {
     async fn stop_sandbox(&self, id: &str) -> Result<(), CriError> {
         let stop = || async move {
             let request = cri::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-            let mut runtime = self.runtime.clone();
+            let mut runtime = self.runtime();
             ignore_not_found(
-                call("stop_podsandbox", SANDBOX_TIMEOUT, runtime.stop_pod_sandbox(request)).await,
+                call_within("stop_podsandbox", SANDBOX_TIMEOUT, runtime.stop_pod_sandbox(request)).await,
             )
         };
         match stop().await {
@@ -247,9 +223,8 @@ impl Cri for RemoteRuntime {
 
     async fn remove_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        let removed = ignore_not_found(
-            call("remove_podsandbox", CALL_TIMEOUT, self.runtime.clone().remove_pod_sandbox(request)).await,
-        );
+        let removed =
+            ignore_not_found(call("remove_podsandbox", self.runtime().remove_pod_sandbox(request)).await);
         if removed.is_err() {
             // The runtime stops the sandbox first, so the caller's next attempt may need this.
             cni_cache::remove_damaged(id);
@@ -260,14 +235,12 @@ impl Cri for RemoteRuntime {
     async fn containers(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::Container>, CriError> {
         let filter = cri::ContainerFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListContainersRequest { filter: Some(filter) };
-        Ok(call("list_containers", CALL_TIMEOUT, self.runtime.clone().list_containers(request))
-            .await?
-            .containers)
+        Ok(call("list_containers", self.runtime().list_containers(request)).await?.containers)
     }
 
     async fn container_status(&self, id: &str) -> Result<Option<cri::ContainerStatus>, CriError> {
         let request = cri::ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
-        match call("container_status", CALL_TIMEOUT, self.runtime.clone().container_status(request)).await {
+        match call("container_status", self.runtime().container_status(request)).await {
             Ok(response) => Ok(response.status),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
@@ -285,14 +258,12 @@ impl Cri for RemoteRuntime {
             config: Some(config),
             sandbox_config: Some(sandbox_config),
         };
-        Ok(call("create_container", CALL_TIMEOUT, self.runtime.clone().create_container(request))
-            .await?
-            .container_id)
+        Ok(call("create_container", self.runtime().create_container(request)).await?.container_id)
     }
 
     async fn start_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::StartContainerRequest { container_id: id.to_owned() };
-        call("start_container", CALL_TIMEOUT, self.runtime.clone().start_container(request)).await.map(|_| ())
+        call("start_container", self.runtime().start_container(request)).await.map(|_| ())
     }
 
     async fn update_container(
@@ -305,31 +276,27 @@ impl Cri for RemoteRuntime {
             linux: Some(resources),
             ..Default::default()
         };
-        call("update_container", CALL_TIMEOUT, self.runtime.clone().update_container_resources(request))
-            .await
-            .map(|_| ())
+        call("update_container", self.runtime().update_container_resources(request)).await.map(|_| ())
     }
 
     async fn stop_container(&self, id: &str, grace: Duration) -> Result<(), CriError> {
         let timeout = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
         let request = cri::StopContainerRequest { container_id: id.to_owned(), timeout };
         ignore_not_found(
-            call("stop_container", grace + CALL_TIMEOUT, self.runtime.clone().stop_container(request)).await,
+            call_within("stop_container", grace + CALL_TIMEOUT, self.runtime().stop_container(request)).await,
         )
     }
 
     async fn remove_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemoveContainerRequest { container_id: id.to_owned() };
-        ignore_not_found(
-            call("remove_container", CALL_TIMEOUT, self.runtime.clone().remove_container(request)).await,
-        )
+        ignore_not_found(call("remove_container", self.runtime().remove_container(request)).await)
     }
 
     async fn exec(&self, id: &str, command: Vec<String>, limit: Duration) -> Result<ExecOutput, CriError> {
         let timeout = i64::try_from(limit.as_secs()).unwrap_or(i64::MAX).max(1);
         let request = cri::ExecSyncRequest { container_id: id.to_owned(), cmd: command, timeout };
         let response =
-            call("exec_sync", limit + Duration::from_secs(5), self.runtime.clone().exec_sync(request))
+            call_within("exec_sync", limit + Duration::from_secs(5), self.runtime().exec_sync(request))
                 .await?;
         let mut output = response.stdout;
         output.extend_from_slice(&response.stderr);
@@ -341,12 +308,12 @@ impl Cri for RemoteRuntime {
 
     async fn image(&self, name: &str) -> Result<Option<cri::Image>, CriError> {
         let request = cri::ImageStatusRequest { image: Some(image_spec(name)), verbose: false };
-        Ok(call("image_status", CALL_TIMEOUT, self.images.clone().image_status(request)).await?.image)
+        Ok(call("image_status", self.image_service().image_status(request)).await?.image)
     }
 
     async fn images(&self) -> Result<Vec<cri::Image>, CriError> {
         let request = cri::ListImagesRequest { filter: None };
-        Ok(call("list_images", CALL_TIMEOUT, self.images.clone().list_images(request)).await?.images)
+        Ok(call("list_images", self.image_service().list_images(request)).await?.images)
     }
 
     async fn pull(
@@ -360,14 +327,12 @@ impl Cri for RemoteRuntime {
             auth,
             sandbox_config: Some(sandbox_config),
         };
-        Ok(call("pull_image", PULL_TIMEOUT, self.images.clone().pull_image(request)).await?.image_ref)
+        Ok(call_within("pull_image", PULL_TIMEOUT, self.image_service().pull_image(request)).await?.image_ref)
     }
 
     async fn stats(&self) -> Result<Vec<cri::ContainerStats>, CriError> {
         let request = cri::ListContainerStatsRequest { filter: None };
-        Ok(call("list_container_stats", CALL_TIMEOUT, self.runtime.clone().list_container_stats(request))
-            .await?
-            .stats)
+        Ok(call("list_container_stats", self.runtime().list_container_stats(request)).await?.stats)
     }
 
     async fn watch_exits(&self, exits: &Notify) {
@@ -395,9 +360,17 @@ fn ignore_not_found<T>(result: Result<T, CriError>) -> Result<(), CriError> {
     }
 }
 
+/// Like [`call_within`], with the usual timeout.
+fn call<'a, T: 'a>(
+    operation: &'static str,
+    request: impl Future<Output = Result<Response<T>, Status>> + Send + 'a,
+) -> BoxFuture<'a, Result<T, CriError>> {
+    call_within(operation, CALL_TIMEOUT, request)
+}
+
 /// Applies a timeout to a call and records its metrics. The future is boxed because generated calls are large
 /// and would bloat callers.
-fn call<'a, T: 'a>(
+fn call_within<'a, T: 'a>(
     operation: &'static str,
     limit: Duration,
     request: impl Future<Output = Result<Response<T>, Status>> + Send + 'a,

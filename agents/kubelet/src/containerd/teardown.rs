@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::fs;
 use std::path::Path;
-use std::{fs, io};
 
 use futures::StreamExt;
 
@@ -16,6 +16,7 @@ use crate::cri::{Cri, CriError};
 use crate::error::{KubeletError, io_error};
 use crate::mounts::{undo_make_shared, unmount_below};
 use crate::remote_runtime::RemoteRuntime;
+use crate::tree::if_present;
 use crate::{cgroups, host_layout, log_links};
 
 /// Stops all sandboxes and containerd, then removes mounts, cgroups and runtime state. Idempotent.
@@ -138,12 +139,8 @@ fn remove_logs(config: &KubeletConfig) {
 }
 
 fn remove_state(managed: &ManagedContainerd) -> Result<(), KubeletError> {
-    match fs::remove_dir_all(&managed.state_dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(io_error(format!("remove {:?}", managed.state_dir))(error))
-        }
-        _ => Ok(()),
-    }
+    let removed = if_present(fs::remove_dir_all(&managed.state_dir));
+    removed.map(drop).map_err(io_error(format!("remove {:?}", managed.state_dir)))
 }
 
 async fn remove_links(bridge: &str) {

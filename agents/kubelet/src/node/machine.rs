@@ -15,18 +15,18 @@ use crate::host::MachineInfo;
 use crate::pod::downward_api::NodeInfo;
 use crate::pod::resources::{milli_value, value};
 
-/// Resources reserved for the system and unavailable to pods.
+/// Amounts of CPU, memory and ephemeral storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reserved {
+pub(crate) struct NodeResources {
     pub(crate) cpu_milli: i128,
     pub(crate) memory_bytes: i128,
     pub(crate) storage_bytes: i128,
 }
 
-impl Reserved {
+impl NodeResources {
     /// Parses a comma-separated list such as `cpu=100m,memory=200Mi,ephemeral-storage=1Gi`.
-    pub(crate) fn parse(text: &str) -> Result<Reserved, KubeletError> {
-        let mut reserved = Reserved::default();
+    pub(crate) fn parse(text: &str) -> Result<NodeResources, KubeletError> {
+        let mut reserved = NodeResources::default();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let invalid =
                 || KubeletError::Configuration { what: "resource reservation", value: part.to_owned() };
@@ -42,8 +42,8 @@ impl Reserved {
         Ok(reserved)
     }
 
-    fn and(self, other: Reserved) -> Reserved {
-        Reserved {
+    fn and(self, other: NodeResources) -> NodeResources {
+        NodeResources {
             cpu_milli: self.cpu_milli + other.cpu_milli,
             memory_bytes: self.memory_bytes + other.memory_bytes,
             storage_bytes: self.storage_bytes + other.storage_bytes,
@@ -52,8 +52,8 @@ impl Reserved {
 }
 
 /// Returns the sum of `kube_reserved` and `system_reserved`, excluding hard eviction thresholds.
-pub(crate) fn reserved(config: &KubeletConfig) -> Result<Reserved, KubeletError> {
-    Ok(Reserved::parse(&config.kube_reserved)?.and(Reserved::parse(&config.system_reserved)?))
+pub(crate) fn reserved(config: &KubeletConfig) -> Result<NodeResources, KubeletError> {
+    Ok(NodeResources::parse(&config.kube_reserved)?.and(NodeResources::parse(&config.system_reserved)?))
 }
 
 impl MachineInfo {
@@ -97,7 +97,7 @@ impl MachineInfo {
     }
 
     /// Rejects reservations that leave nothing to pods, since a cgroup cannot enforce a limit of zero.
-    pub(crate) fn check_reserved(&self, reserved: Reserved) -> Result<(), KubeletError> {
+    pub(crate) fn check_reserved(&self, reserved: NodeResources) -> Result<(), KubeletError> {
         let left = self.unreserved(reserved);
         for (name, reserved, left) in [
             ("cpu", reserved.cpu_milli, left.cpu_milli),
@@ -112,7 +112,7 @@ impl MachineInfo {
     }
 
     /// Returns capacity minus reservations, which is the limit enforced on all pods together.
-    pub(crate) fn unreserved(&self, reserved: Reserved) -> NodeResources {
+    pub(crate) fn unreserved(&self, reserved: NodeResources) -> NodeResources {
         let cpus = i128::try_from(self.cpus).unwrap_or(1);
         NodeResources {
             cpu_milli: (cpus * 1000 - reserved.cpu_milli).max(0),
@@ -122,25 +122,17 @@ impl MachineInfo {
     }
 
     /// Returns node allocatable: capacity minus reservations and hard eviction thresholds.
-    pub(crate) fn allocatable(&self, reserved: Reserved, thresholds: &[Threshold]) -> NodeResources {
+    pub(crate) fn allocatable(&self, reserved: NodeResources, thresholds: &[Threshold]) -> NodeResources {
         let eviction_margin = |signal: Signal, capacity: i128| {
             let hard = thresholds.iter().find(|threshold| threshold.signal == signal && threshold.is_hard());
             hard.map_or(0, |hard| i128::from(hard.quantity(u64::try_from(capacity).unwrap_or(0))))
         };
-        self.unreserved(reserved.and(Reserved {
+        self.unreserved(reserved.and(NodeResources {
             cpu_milli: 0,
             memory_bytes: eviction_margin(Signal::MemoryAvailable, self.memory_bytes),
             storage_bytes: eviction_margin(Signal::NodeFsAvailable, self.storage_bytes),
         }))
     }
-}
-
-/// Amounts of CPU, memory and ephemeral storage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NodeResources {
-    pub(crate) cpu_milli: i128,
-    pub(crate) memory_bytes: i128,
-    pub(crate) storage_bytes: i128,
 }
 
 /// Collects the node properties used by the downward API, admission and container configuration.
@@ -169,7 +161,7 @@ mod tests {
             ..MachineInfo::read(Path::new("/"), String::new())
         };
         let reserved =
-            Reserved::parse("cpu=250m,memory=100Mi, ephemeral-storage=50").expect("valid reservation");
+            NodeResources::parse("cpu=250m,memory=100Mi, ephemeral-storage=50").expect("valid reservation");
         let hard = thresholds::parse(crate::config::DEFAULT_EVICTION_HARD).expect("valid thresholds");
         let all = NodeResources { cpu_milli: 1750, memory_bytes: 900 << 20, storage_bytes: 950 };
         assert_eq!(machine.unreserved(reserved), all);
@@ -178,9 +170,9 @@ mod tests {
         let facts = node_info(&machine, free, Ipv4Addr::LOCALHOST);
         assert_eq!((facts.memory_bytes, facts.machine_memory_bytes), (800 << 20, 1000 << 20));
         assert!(machine.check_reserved(reserved).is_ok());
-        assert!(machine.check_reserved(Reserved { cpu_milli: 2000, ..reserved }).is_err());
+        assert!(machine.check_reserved(NodeResources { cpu_milli: 2000, ..reserved }).is_err());
         for invalid in ["cpu", "cpu=x", "cpu=-1", "gpu=1"] {
-            assert!(Reserved::parse(invalid).is_err(), "{invalid}");
+            assert!(NodeResources::parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::config::KubeletConfig;
 use crate::cri::{CriError, Readiness};
 use crate::eviction::thresholds::Pressure;
 use crate::host::MachineInfo;
-use crate::node::machine::{NodeResources, Reserved};
+use crate::node::machine::NodeResources;
 use crate::node::routes::LINK_ANNOTATION;
 
 /// Maximum number of images in the status, largest first, as upstream.
@@ -114,7 +114,7 @@ pub(crate) fn status(
         addresses: Some(addresses),
         capacity: Some(resources(
             config,
-            machine.unreserved(Reserved::default()),
+            machine.unreserved(NodeResources::default()),
             &format!("{}Ki", machine.storage_bytes / 1024),
         )),
         allocatable: Some(resources(config, allocatable, &allocatable.storage_bytes.to_string())),

@@ -16,6 +16,7 @@ use crate::log_links;
 use crate::pod::identity::{self, CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID, PodIdentity};
 use crate::remote_runtime::RemoteRuntime;
 use crate::runtime::observed::Container;
+use crate::tree::if_present;
 
 /// Upstream's defaults: 10 MiB per file and five files per container.
 const LOG_BYTES_MAX: u64 = 10 * 1024 * 1024;
@@ -78,14 +79,10 @@ pub(crate) fn remove_files(container: &Container, pod_dir: &Path) {
 /// Returns whether the runtime must reopen the log. That includes the case where it missed an earlier reopen
 /// and is still writing to the renamed file.
 fn rotate(path: &Path, bytes_max: u64, files_max: usize, now: Timestamp) -> io::Result<bool> {
-    let size = match std::fs::metadata(path) {
-        Ok(metadata) => metadata.len(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(path.parent().is_some_and(Path::is_dir));
-        }
-        Err(error) => return Err(error),
+    let Some(metadata) = if_present(std::fs::metadata(path))? else {
+        return Ok(path.parent().is_some_and(Path::is_dir));
     };
-    if size <= bytes_max {
+    if metadata.len() <= bytes_max {
         return Ok(false);
     }
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };

@@ -13,6 +13,7 @@ use k8s_cri::v1 as cri;
 use parking_lot::Mutex;
 
 use crate::checkpoint;
+use crate::tree::if_present;
 
 const FILE: &str = "user-namespace";
 const IDS_PER_POD: u32 = 1 << 16;
@@ -65,10 +66,7 @@ impl IdRange {
 
 /// Frees the range of a pod that will not run again, if it has one.
 pub(super) fn release(pod_dir: &Path) -> io::Result<()> {
-    match fs::remove_file(pod_dir.join(FILE)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_present(fs::remove_file(pod_dir.join(FILE))).map(drop)
 }
 
 fn allocate(pod_dir: &Path) -> io::Result<u32> {

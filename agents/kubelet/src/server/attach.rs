@@ -10,6 +10,7 @@ use http::{Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use k8s_cri::v1::AttachRequest;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use transport::BoxError;
@@ -58,9 +59,8 @@ pub(crate) async fn handle(
 ) -> Result<Response<Body>, HttpError> {
     let slot = server.stream_slot(pod)?;
     let id = running(server, pod, container).await?;
-    let options = StreamOptions::of(query);
-    let url =
-        server.runtime.attach_url(&id, options.stdin, options.stdout, options.stderr, options.tty).await;
+    let options @ StreamOptions { stdin, stdout, stderr, tty } = StreamOptions::of(query);
+    let url = server.runtime.attach_url(AttachRequest { container_id: id, stdin, stdout, stderr, tty }).await;
     let url = url.map_err(|error| HttpError::internal(error.to_string()))?;
     let (response, upgrading) = channels::accept(request, &channels::PROTOCOLS)?;
     server.spawn_stream(slot, bridge(upgrading, url, options));

@@ -60,16 +60,22 @@ fn cpu(at: &Timestamp, nano_cores: Option<u64>, nanoseconds: u64) -> Value {
     cpu
 }
 
-fn file_system(fs: &FileSystem, at: &Timestamp) -> Value {
+fn memory(at: &Timestamp, containers: &[ContainerUsage]) -> Value {
+    let sum = |of: fn(&ContainerUsage) -> u64| containers.iter().map(of).sum::<u64>();
     json!({
         "time": at,
-        "availableBytes": fs.available_bytes,
-        "capacityBytes": fs.capacity_bytes,
-        "usedBytes": fs.used_bytes(),
-        "inodesFree": fs.inodes_free,
-        "inodes": fs.inodes,
-        "inodesUsed": fs.inodes.saturating_sub(fs.inodes_free),
+        "usageBytes": sum(|container| container.memory_bytes),
+        "workingSetBytes": sum(|container| container.working_set_bytes),
+        "rssBytes": sum(|container| container.rss_bytes),
+        "pageFaults": sum(|container| container.page_faults),
+        "majorPageFaults": sum(|container| container.major_page_faults),
     })
+}
+
+fn file_system(fs: &FileSystem, at: &Timestamp) -> Value {
+    let mut whole = share(fs, fs.used_bytes(), at);
+    whole["inodesUsed"] = json!(fs.inodes.saturating_sub(fs.inodes_free));
+    whole
 }
 
 /// Builds the stats of one consumer of a filesystem: its own usage with the filesystem's capacity.
@@ -107,14 +113,7 @@ fn pod_summary(uid: &str, pod: &PodUsage, snapshot: &Snapshot, samples: &[Sample
         "startTime": started,
         "containers": containers,
         "cpu": cpu(&at, rates.map(|rates| rates.iter().sum()), sum(|container| container.cpu_nanoseconds)),
-        "memory": {
-            "time": at,
-            "usageBytes": sum(|container| container.memory_bytes),
-            "workingSetBytes": sum(|container| container.working_set_bytes),
-            "rssBytes": sum(|container| container.rss_bytes),
-            "pageFaults": sum(|container| container.page_faults),
-            "majorPageFaults": sum(|container| container.major_page_faults),
-        },
+        "memory": memory(&at, &pod.containers),
         "volume": volumes,
         "ephemeral-storage": share(&snapshot.node_fs, pod.disk_bytes(), &snapshot.at),
     })
@@ -145,14 +144,7 @@ fn container_summary(container: &ContainerUsage, snapshot: &Snapshot) -> Value {
         "name": container.name,
         "startTime": container.created,
         "cpu": cpu(&container.at, container.nano_cores, container.cpu_nanoseconds),
-        "memory": {
-            "time": container.at,
-            "usageBytes": container.memory_bytes,
-            "workingSetBytes": container.working_set_bytes,
-            "rssBytes": container.rss_bytes,
-            "pageFaults": container.page_faults,
-            "majorPageFaults": container.major_page_faults,
-        },
+        "memory": memory(&container.at, std::slice::from_ref(container)),
         "rootfs": rootfs,
         "logs": share(&snapshot.node_fs, container.log_bytes, &container.at),
     })

@@ -29,6 +29,10 @@ pub(crate) enum VolumeError {
 }
 
 impl VolumeError {
+    pub(super) fn set_up(volume: &str, source: SetUpError) -> VolumeError {
+        VolumeError::SetUp { volume: volume.to_owned(), source: Box::new(source) }
+    }
+
     /// Returns whether the node can attach no more volumes, so that the pod has to be replaced.
     pub(crate) fn is_attach_limit(&self) -> bool {
         let VolumeError::SetUp { source, .. } = self else { return false };

@@ -178,10 +178,7 @@ impl VolumeManager {
         // Image volumes are mounted later, when a container that uses them starts.
         for volume in volumes(content.pod).filter(|volume| volume.image.is_none() && !is_external(volume)) {
             let made = timed(volume, Box::pin(self.set_up_one(content, volume, &mut files))).await;
-            made.map_err(|error| VolumeError::SetUp {
-                volume: volume.name.clone(),
-                source: Box::new(error),
-            })?;
+            made.map_err(|error| VolumeError::set_up(&volume.name, error))?;
         }
         self.updates
             .lock()
@@ -258,10 +255,7 @@ impl VolumeManager {
                         )
                 );
                 if outcome.is_ok() {
-                    outcome = Err(Arc::new(VolumeError::SetUp {
-                        volume: volume.name.clone(),
-                        source: Box::new(error),
-                    }));
+                    outcome = Err(Arc::new(VolumeError::set_up(&volume.name, error)));
                 }
             }
         }
@@ -334,7 +328,7 @@ impl VolumeManager {
             return Err(VolumeError::NodeAffinity(name));
         }
         let plugin = backing.plugin();
-        let failed = |error| VolumeError::SetUp { volume: name.clone(), source: Box::new(error) };
+        let failed = |error| VolumeError::set_up(&name, error);
         let mut read_only =
             volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
         let (path, is_device) = match backing {
@@ -524,17 +518,12 @@ impl VolumeManager {
         }
         let dir = self.dir(content.pod, volume);
         let group = fs_group(content.pod);
+        let memory_limit = || empty_dir::memory_limit(content.pod, content.node.memory_bytes);
         if let Some(source) = &volume.empty_dir {
             if source.medium.as_deref().is_some_and(|medium| medium.starts_with("HugePages")) {
                 return Err(SetUpError::Unsupported("huge page volumes are"));
             }
-            empty_dir::make(
-                &*self.host,
-                &dir,
-                source,
-                group,
-                empty_dir::memory_limit(content.pod, content.node.memory_bytes),
-            )?;
+            empty_dir::make(&*self.host, &dir, source, group, memory_limit())?;
             return Ok(dir);
         }
         let in_memory = self.collect(files, content, volume).await?;
@@ -543,8 +532,7 @@ impl VolumeManager {
         }
         fs::create_dir_all(&dir)?;
         if in_memory {
-            self.host
-                .mount_memory(&dir, Some(empty_dir::memory_limit(content.pod, content.node.memory_bytes)))?;
+            self.host.mount_memory(&dir, Some(memory_limit()))?;
         }
         empty_dir::open_up(&*self.host, &dir, group)?;
         atomic_writer::write(&*self.host, &dir, &files.files, group, content.now)?;
@@ -787,24 +775,15 @@ fn select(
     optional: bool,
     kind: &'static str,
 ) -> Result<(), SetUpError> {
+    let mut insert = |path: &str, bytes: &[u8], mode| {
+        files.insert_from_source(path.to_owned(), FileContent { bytes: bytes.to_vec(), mode, user: None })
+    };
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        let mut all = entries.into_iter();
-        return all.try_for_each(|(key, bytes)| {
-            files.insert_from_source(
-                key.to_owned(),
-                FileContent { bytes: bytes.to_vec(), mode: default_mode, user: None },
-            )
-        });
+        return entries.into_iter().try_for_each(|(key, bytes)| insert(key, bytes, default_mode));
     };
     for item in items {
         match entries.get(item.key.as_str()) {
-            Some(bytes) => {
-                let mode = item.mode.map_or(default_mode, |own| mode(Some(own)));
-                files.insert_from_source(
-                    item.path.clone(),
-                    FileContent { bytes: bytes.to_vec(), mode, user: None },
-                )?;
-            }
+            Some(bytes) => insert(&item.path, bytes, item.mode.map_or(default_mode, |own| mode(Some(own))))?,
             None if optional => {}
             None => return Err(SetUpError::MissingKey { kind, key: item.key.clone() }),
         }

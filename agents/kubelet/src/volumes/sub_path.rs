@@ -17,6 +17,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::pod::env::PATH_BYTES_MAX;
+use crate::tree::if_present;
 
 /// A subPath that could leave its volume.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,10 +83,7 @@ impl Drop for SubPathMounts {
 
 /// Unmounts the stale subPath mounts in `dir` and removes the directory.
 pub(super) fn unmount_all(dir: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
+    let Some(entries) = if_present(fs::read_dir(dir))? else { return Ok(()) };
     for entry in entries {
         unmount(&entry?.path())?;
     }

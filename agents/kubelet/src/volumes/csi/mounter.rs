@@ -40,6 +40,7 @@ use crate::plugins::rpc::{OPERATION_TIMEOUT, call};
 use crate::plugins::watcher::{Handler, PluginWatcher};
 use crate::pod::identity::PodIdentity;
 use crate::pod::spec::service_account;
+use crate::tree::if_present;
 use crate::volumes::token::TokenManager;
 use crate::volumes::usage::{Amounts, Usage};
 use crate::volumes::{expand, fs_group};
@@ -330,10 +331,7 @@ impl CsiVolumes {
     /// Removes the record in `dir`, for which nothing is left to undo.
     fn forget(&self, dir: &Path) -> Result<(), CsiError> {
         let file = self.root_dir.join(dir).join(RECORD_FILE);
-        match fs::remove_file(&file) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(CsiError::io(file)(error)),
-            _ => {}
-        }
+        if_present(fs::remove_file(&file)).map_err(CsiError::io(file))?;
         self.mounts.lock().remove(dir);
         Ok(())
     }
