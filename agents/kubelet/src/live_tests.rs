@@ -8,6 +8,7 @@ mod lifecycle;
 mod memory_pressure;
 mod offline;
 mod pod_features;
+mod pods;
 mod port_forward_client;
 mod reboot;
 mod volumes;

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::KubeletConfig;
 use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
-use crate::live_tests::{Certificates, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
+use crate::live_tests::{Certificates, Outcome, eventually, pods, ready_kubelet, with_a_node};
 
 #[test]
 fn memory_pressure_evicts_and_rejects_pods() -> Outcome {
@@ -16,12 +16,9 @@ fn memory_pressure_evicts_and_rejects_pods() -> Outcome {
 }
 
 fn pod(name: &str, resources: &Value) -> Value {
-    json!({
-        "metadata": { "name": name, "namespace": "default", "uid": format!("u-{name}") },
-        "spec": { "nodeName": "worker-1", "terminationGracePeriodSeconds": 30, "containers": [{
-            "name": "c", "image": IMAGE, "imagePullPolicy": "Never", "resources": resources,
-            "command": ["/bin/busybox", "sh", "-c", "trap '' TERM; while :; do /bin/busybox sleep 1; done"],
-        }] },
+    pods::pod(name, "trap '' TERM; while :; do /bin/busybox sleep 1; done", |spec| {
+        spec["terminationGracePeriodSeconds"] = json!(30);
+        spec["containers"][0]["resources"] = resources.clone();
     })
 }
 
@@ -36,10 +33,7 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     };
     let api = Api::default();
     let (kubelet, cri) = ready_kubelet(&config, &api, end.child_token()).await?;
-    let status = |name: &str| {
-        let pod = api.get(&format!("/api/v1/namespaces/default/pods/{name}"));
-        pod.map(|pod| pod["status"].clone()).unwrap_or_default()
-    };
+    let status = |name: &str| pods::status(&api, name);
     let is_reported = async || {
         let node = api.get("/api/v1/nodes/worker-1").unwrap_or_default();
         let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
@@ -51,7 +45,7 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     };
     eventually("the Node reports MemoryPressure", is_reported).await?;
 
-    api.put("/api/v1/namespaces/default/pods/modest", pod("modest", &json!({})));
+    pods::put(&api, pod("modest", &json!({})));
     let rejected = async || {
         status("modest")["message"] == "Pod was rejected: The node had condition: [MemoryPressure]. "
     };
@@ -60,7 +54,7 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     // A Burstable pod is admitted and later evicted, with the node's 2 s grace period instead of its own 30
     // s.
     let burstable = json!({ "requests": { "memory": "1Ki" } });
-    api.put("/api/v1/namespaces/default/pods/asked", pod("asked", &burstable));
+    pods::put(&api, pod("asked", &burstable));
     eventually("a pod is evicted", async || status("asked")["reason"] == "Evicted").await?;
     let reported = status("asked");
     let message = reported["message"].as_str().unwrap_or_default();
@@ -77,7 +71,7 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
 
     // A pod that requests more than allocatable is rejected regardless of pressure.
     let greedy = pod("greedy", &json!({ "requests": { "cpu": "1000" } }));
-    api.put("/api/v1/namespaces/default/pods/greedy", greedy);
+    pods::put(&api, greedy);
     eventually("the oversized pod is rejected", async || status("greedy")["reason"] == "OutOfcpu").await?;
     let message = status("greedy")["message"].as_str().unwrap_or_default().to_owned();
     let expected = "Pod was rejected: Node didn't have enough resource: cpu, requested: 1000000, used: 0, ";

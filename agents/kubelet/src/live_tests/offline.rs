@@ -1,16 +1,15 @@
 //! Kubelet startup without a reachable API server: static pods run, and other pods are not killed as orphans.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::KubeletConfig;
 use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
-use crate::live_tests::{Certificates, Failure, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
+use crate::live_tests::pods::{self, PODS};
+use crate::live_tests::{Certificates, Failure, Outcome, eventually, ready_kubelet, with_a_node};
 use crate::pod::identity::POD_NAME;
 use crate::remote_runtime::RemoteRuntime;
-
-const PODS: &str = "/api/v1/namespaces/default/pods";
 
 #[test]
 fn static_pods_start_and_other_pods_survive_without_an_api_server() -> Outcome {
@@ -18,16 +17,7 @@ fn static_pods_start_and_other_pods_survive_without_an_api_server() -> Outcome {
 }
 
 fn pod(name: &str) -> Value {
-    let script = "trap exit TERM; while :; do /bin/busybox sleep 0.1; done";
-    json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": { "name": name, "namespace": "default", "uid": format!("u-{name}") },
-        "spec": { "nodeName": "worker-1", "terminationGracePeriodSeconds": 0, "containers": [{
-            "name": "c", "image": IMAGE, "imagePullPolicy": "Never",
-            "command": ["/bin/busybox", "sh", "-c", script],
-        }] },
-    })
+    pods::pod(name, "trap exit TERM; while :; do /bin/busybox sleep 0.1; done", |_| {})
 }
 
 /// Returns the ID of a pod's running container.

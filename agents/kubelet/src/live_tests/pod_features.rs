@@ -6,39 +6,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::KubeletConfig;
 use crate::live_tests::fake_api::Api;
+use crate::live_tests::pods::{PODS, pod, put, status};
 use crate::live_tests::port_forward_client::{Forwarded, forward};
 use crate::live_tests::{Certificates, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
-
-const PODS: &str = "/api/v1/namespaces/default/pods";
 
 #[test]
 fn claims_forwarding_debugging_eviction_and_static_pods() -> Outcome {
     with_a_node("kinds", scenario)
-}
-
-fn pod(name: &str, script: &str, change: impl FnOnce(&mut Value)) -> Value {
-    let mut pod = json!({
-        "metadata": { "name": name, "namespace": "default", "uid": format!("u-{name}") },
-        "spec": {
-            "nodeName": "worker-1",
-            "terminationGracePeriodSeconds": 0,
-            "containers": [{
-                "name": "c", "image": IMAGE, "imagePullPolicy": "Never",
-                "command": ["/bin/busybox", "sh", "-c", script],
-            }],
-        },
-    });
-    change(&mut pod["spec"]);
-    pod
-}
-
-fn put(api: &Api, pod: Value) {
-    let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    api.put(&format!("{PODS}/{name}"), pod);
-}
-
-fn status(api: &Api, name: &str) -> Value {
-    api.get(&format!("{PODS}/{name}")).map(|pod| pod["status"].clone()).unwrap_or_default()
 }
 
 async fn running(api: &Api, name: &str) -> Outcome {

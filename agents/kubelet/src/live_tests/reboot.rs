@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::KubeletConfig;
 use crate::containerd::teardown::simulate_power_failure;
 use crate::live_tests::fake_api::Api;
-use crate::live_tests::{Certificates, IMAGE, Outcome, POD, eventually, ready_kubelet, with_a_node};
+use crate::live_tests::{Certificates, Outcome, POD, eventually, pods, ready_kubelet, with_a_node};
 
 #[test]
 fn pods_restart_after_a_power_failure() -> Outcome {
@@ -18,28 +18,18 @@ async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &Can
     let stop = end.child_token();
     let (kubelet, _) = ready_kubelet(config, &api, stop.clone()).await?;
     let script = "echo started >>/kept/log; exec /bin/busybox sleep 1000";
-    let pod = json!({
-        "metadata": { "name": "a", "namespace": "default", "uid": "u-1" },
-        "spec": {
-            "nodeName": "worker-1",
-            "terminationGracePeriodSeconds": 0,
-            "volumes": [
-                { "name": "kept", "emptyDir": {} },
-                { "name": "memory", "emptyDir": { "medium": "Memory" } },
-            ],
-            "containers": [{
-                "name": "c", "image": IMAGE, "imagePullPolicy": "Never",
-                "command": ["/bin/busybox", "sh", "-c", script],
-                "volumeMounts": [
-                    { "name": "kept", "mountPath": "/kept" },
-                    { "name": "memory", "mountPath": "/memory" },
-                ],
-            }],
-        },
+    let pod = pods::pod("a", script, |spec| {
+        spec["volumes"] = json!([
+            { "name": "kept", "emptyDir": {} },
+            { "name": "memory", "emptyDir": { "medium": "Memory" } },
+        ]);
+        spec["containers"][0]["volumeMounts"] = json!([
+            { "name": "kept", "mountPath": "/kept" },
+            { "name": "memory", "mountPath": "/memory" },
+        ]);
     });
     api.put(POD, pod);
-    let container =
-        || api.get(POD).map(|pod| pod["status"]["containerStatuses"][0].clone()).unwrap_or_default();
+    let container = || pods::status(&api, "a")["containerStatuses"][0].clone();
     let runs = |status: &Value| status["state"]["running"].is_object();
     eventually("the pod runs", async || runs(&container())).await?;
     let before = container();
@@ -58,7 +48,7 @@ async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &Can
     let is_address =
         |file: &std::fs::DirEntry| file.file_name().to_string_lossy().parse::<std::net::Ipv4Addr>().is_ok();
     assert_eq!(granted.filter(is_address).count(), 1, "the previous pod IP is released");
-    let log = config.pod_dir("u-1").join("volumes/kubernetes.io~empty-dir/kept/log");
+    let log = config.pod_dir("u-a").join("volumes/kubernetes.io~empty-dir/kept/log");
     let twice = async || std::fs::read_to_string(&log).is_ok_and(|text| text == "started\nstarted\n");
     eventually("the emptyDir volume is preserved", twice).await?;
     let mounts =

@@ -8,41 +8,33 @@ use tokio_util::sync::CancellationToken;
 use crate::config::KubeletConfig;
 use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
+use crate::live_tests::pods::{self, PODS, put, status};
 use crate::live_tests::{Certificates, IMAGE, Outcome, eventually, ready_kubelet, with_a_node};
 use crate::test_support::report_skipped;
-
-const PODS: &str = "/api/v1/namespaces/default/pods";
 
 #[test]
 fn image_and_block_volumes_are_mounted() -> Outcome {
     with_a_node("volumes", scenario)
 }
 
-fn pod(name: &str, script: &str, spec: Value) -> Value {
-    let mut container = json!({
-        "name": "c", "image": IMAGE, "imagePullPolicy": "Never", "command": ["/bin/busybox", "sh", "-c", script],
-    });
-    let mut whole =
-        json!({ "nodeName": "worker-1", "terminationGracePeriodSeconds": 0, "restartPolicy": "Never" });
-    for (key, value) in spec.as_object().into_iter().flatten() {
-        let place = if key.starts_with("volume") && key != "volumes" { &mut container } else { &mut whole };
-        place[key] = value.clone();
-    }
-    whole["containers"] = json!([container]);
-    json!({ "metadata": { "name": name, "namespace": "default", "uid": format!("u-{name}") }, "spec": whole })
+fn pod(name: &str, script: &str, fields: Value) -> Value {
+    pods::pod(name, script, |spec| {
+        spec["restartPolicy"] = json!("Never");
+        for (key, value) in fields.as_object().into_iter().flatten() {
+            let is_of_container = key.starts_with("volume") && key != "volumes";
+            let place = if is_of_container { &mut spec["containers"][0] } else { &mut *spec };
+            place[key] = value.clone();
+        }
+    })
 }
 
 /// Runs a pod to completion and returns its termination message.
 async fn termination_message(api: &Api, pod: Value) -> Result<String, super::Failure> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    let path = format!("{PODS}/{name}");
-    api.put(&path, pod);
-    let ended = || {
-        let status = api.get(&path).map(|pod| pod["status"].clone()).unwrap_or_default();
-        status["containerStatuses"][0]["state"]["terminated"].clone()
-    };
+    put(api, pod);
+    let ended = || status(api, &name)["containerStatuses"][0]["state"]["terminated"].clone();
     let result = eventually(&format!("{name} terminates"), async || ended().is_object()).await;
-    result.map_err(|error| format!("{error}: {}", api.get(&path).unwrap_or_default()["status"]))?;
+    result.map_err(|error| format!("{error}: {}", status(api, &name)))?;
     Ok(ended()["message"].as_str().unwrap_or_default().trim().to_owned())
 }
 
@@ -68,8 +60,7 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     });
     api.put(&format!("{PODS}/misses"), pod("misses", "true", missing));
     let waits = async || {
-        let pod = api.get(&format!("{PODS}/misses")).unwrap_or_default();
-        pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "ErrImageNeverPull"
+        status(&api, "misses")["containerStatuses"][0]["state"]["waiting"]["reason"] == "ErrImageNeverPull"
     };
     eventually("the missing image is reported", waits).await?;
 

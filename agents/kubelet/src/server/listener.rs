@@ -158,20 +158,15 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
     use tokio::sync::watch;
+    use transport::tls::{ClientTls, Trust};
 
     use super::*;
 
     /// Returns whether the next connection is served with the `expected` certificate.
     async fn serves(listener: &Listener, expected: &str) -> Result<bool, Box<dyn Error>> {
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(expected.as_bytes())?)?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let client = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let client = ClientTls { trust: Trust::Ca(expected.to_owned()), identity: None };
         let (ours, theirs) = tokio::io::duplex(16 * 1024);
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
+        let connector = tokio_rustls::TlsConnector::from(client.http1_config()?);
         let connecting = connector.connect(ServerName::try_from("node")?, theirs);
         let acceptor = tokio_rustls::TlsAcceptor::from(listener.settings.tls.as_ref().ok_or("no TLS")?());
         let (_, connected) = tokio::join!(acceptor.accept(ours), connecting);
@@ -210,14 +205,9 @@ mod tests {
         let mut listener = listen(&config, Ipv4Addr::LOCALHOST).await?;
         listener.settings.handshake_timeout = Duration::from_secs(3600);
         let address = listener.socket.local_addr()?;
-        let mut roots = RootCertStore::empty();
-        roots.add(certificate.der().clone())?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let client = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(vec![certificate.der().clone()], key.serialize_der().try_into()?)?;
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
+        let identity = Some((certificate.pem(), key.serialize_pem()));
+        let client = ClientTls { trust: Trust::Ca(certificate.pem()), identity };
+        let connector = tokio_rustls::TlsConnector::from(client.http1_config()?);
         let connect = async || -> Result<_, Box<dyn Error>> {
             let stream = TcpStream::connect(address).await?;
             let mut stream = connector.connect(ServerName::try_from("node")?, stream).await?;
