@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use super::grpc::{Connection, StreamReceiver, StreamSender};
 use super::keyspace::{Keyspace, next_random};
 use super::message::{
-    Compare, DeleteRangeRequest, HeaderOnly, LeaseGrantRequest, LeaseKeepAliveRequest,
+    Compare, CompareTarget, DeleteRangeRequest, HeaderOnly, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseKeepAliveResponse, PutRequest, RangeCount, RangeRequest, RangeResponse, Request, RequestOp,
-    TARGET_MOD, Target, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse, path,
+    TargetUnion, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse, path,
 };
 use super::workload::{Verb, Workload};
 
@@ -96,7 +96,7 @@ impl Client {
     async fn watch(&mut self, prefix: &str) -> Result<()> {
         let (mut sender, mut receiver) = self.connection.stream(path::WATCH).await?;
         let RangeRequest { key, range_end, .. } = prefix_range(prefix);
-        sender.send(&WatchRequest { create: Some(WatchCreateRequest { key, range_end }) })?;
+        sender.send(&WatchRequest::from(WatchCreateRequest { key, range_end, ..Default::default() }))?;
         let first = receiver.receive::<WatchResponse>().await?;
         ensure!(first.is_some_and(|first| first.created && !first.canceled), "failed to watch {prefix}");
         self.watches.spawn(async move {
@@ -160,7 +160,7 @@ impl Client {
             Verb::Txn => self.compare_and_put(keys, turn % keys.len()).await,
             Verb::Create => self.compare_and_put(keys, keys.len() + turn).await,
             Verb::Delete => {
-                let request = DeleteRangeRequest { key: keys.key(turn), range_end: Bytes::new() };
+                let request = DeleteRangeRequest { key: keys.key(turn), ..Default::default() };
                 self.connection.unary::<HeaderOnly>(path::DELETE_RANGE, &request).await.map(drop)
             }
             Verb::List => {
@@ -173,7 +173,8 @@ impl Client {
     }
 
     async fn put(&mut self, keys: &Keyspace, number: usize) -> Result<()> {
-        let request = PutRequest { key: keys.key(number), value: keys.value(number, self.count) };
+        let request =
+            PutRequest { key: keys.key(number), value: keys.value(number, self.count), ..Default::default() };
         let response: HeaderOnly = self.connection.unary(path::PUT, &request).await?;
         keys.acknowledge(number, revision(response.header)?);
         Ok(())
@@ -195,16 +196,17 @@ impl Client {
     async fn compare_and_put(&mut self, keys: &Keyspace, number: usize) -> Result<()> {
         let (key, value) = (keys.key(number), keys.value(number, self.count));
         let compare = Compare {
-            result: 0,
-            target: TARGET_MOD,
+            target: CompareTarget::Mod.into(),
             key: key.clone(),
-            union: Some(Target::ModRevision(keys.acknowledged(number))),
+            target_union: Some(TargetUnion::ModRevision(keys.acknowledged(number))),
+            ..Compare::default()
         };
         let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let put = PutRequest { key, value, ..PutRequest::default() };
         let request = TxnRequest {
             compare: vec![compare],
-            success: vec![RequestOp { request: Some(Request::Put(PutRequest { key, value })) }],
-            failure: vec![RequestOp { request: Some(Request::Range(read)) }],
+            success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
+            failure: vec![RequestOp { request: Some(Request::RequestRange(read)) }],
         };
         let response: TxnResponse = self.connection.unary(path::TXN, &request).await?;
         if response.succeeded {

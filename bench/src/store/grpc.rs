@@ -75,7 +75,7 @@ impl Connection {
 
     /// Sends a [`frame`] and returns the encoded response. Not generic, to limit compile time.
     pub(crate) async fn exchange(&self, path: &'static str, request: Bytes) -> Result<Bytes> {
-        let (response, mut body) = self.start(path, false).await?;
+        let (response, mut body) = self.start(path).await?;
         body.send_data(request, true)?;
         let (head, mut responses) = response.await?.into_parts();
         check(head.status, &head.headers)?;
@@ -86,18 +86,14 @@ impl Connection {
 
     /// Opens a bidirectional stream.
     pub(crate) async fn stream(&self, path: &'static str) -> Result<(StreamSender, StreamReceiver)> {
-        let (response, body) = self.start(path, false).await?;
+        let (response, body) = self.start(path).await?;
         Ok((
             StreamSender { body },
             StreamReceiver { state: ReceiverState::Waiting(response), incoming: Incoming::default() },
         ))
     }
 
-    async fn start(
-        &self,
-        path: &'static str,
-        end: bool,
-    ) -> Result<(h2::client::ResponseFuture, SendStream<Bytes>)> {
+    async fn start(&self, path: &'static str) -> Result<(h2::client::ResponseFuture, SendStream<Bytes>)> {
         let mut send = self.send.clone().ready().await?;
         let mut uri = self.url.clone().into_parts();
         uri.path_and_query = Some(PathAndQuery::from_static(path));
@@ -111,7 +107,7 @@ impl Connection {
         if let Some(token) = &self.token {
             headers.insert("token", token.clone());
         }
-        Ok(send.send_request(request, end)?)
+        Ok(send.send_request(request, false)?)
     }
 }
 

@@ -157,7 +157,8 @@ mod tests {
         let keys = Keyspace::new("test", 10, 256);
         assert_eq!(&keys.key(7)[..], b"/bench/test/00000007");
         keys.acknowledge(7, 40);
-        let read = |mod_revision, value| KeyValue { key: keys.key(7), mod_revision, value };
+        let read =
+            |mod_revision, value| KeyValue { key: keys.key(7), mod_revision, value, ..KeyValue::default() };
         assert_eq!(keys.check(&read(40, keys.value(7, 3))).ok(), Some(7));
         assert!(
             keys.check(&read(41, keys.value(7, 4))).is_ok(),

@@ -275,7 +275,7 @@ fn delete_keys(endpoint: &Endpoint, prefix: &str) -> Result<i64> {
         return Ok(0);
     }
     let RangeRequest { key, range_end, .. } = prefix_range(prefix);
-    let request = DeleteRangeRequest { key, range_end };
+    let request = DeleteRangeRequest { key, range_end, ..Default::default() };
     Ok(endpoint.call::<DeleteRangeResponse>(path::DELETE_RANGE, &request, CALL_TIMEOUT)?.deleted)
 }
 

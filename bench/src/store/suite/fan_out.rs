@@ -155,8 +155,8 @@ async fn or_failure<T>(tasks: &mut JoinSet<Result<()>>, future: impl Future<Outp
 async fn watch(connection: &Connection, watchers: usize) -> Result<(StreamSender, StreamReceiver)> {
     let (mut sender, mut receiver) = connection.stream(path::WATCH).await?;
     for _ in 0..watchers {
-        let create = WatchCreateRequest { key: Bytes::from_static(KEY), range_end: Bytes::new() };
-        sender.send(&WatchRequest { create: Some(create) })?;
+        let create = WatchCreateRequest { key: Bytes::from_static(KEY), ..Default::default() };
+        sender.send(&WatchRequest::from(create))?;
         let response: WatchResponse = receiver.receive().await?.context("the watch stream closed")?;
         ensure!(response.created && !response.canceled, "failed to create a watch");
     }
@@ -196,7 +196,8 @@ async fn write(connection: Connection, fan_out: FanOut, shared: Rc<Shared>) -> R
         let mut value = BytesMut::with_capacity(fan_out.value_bytes);
         value.put_u64(shared.origin.elapsed().as_nanos() as u64);
         value.resize(fan_out.value_bytes.max(8), b'x');
-        let request = PutRequest { key: Bytes::from_static(KEY), value: value.freeze() };
+        let request =
+            PutRequest { key: Bytes::from_static(KEY), value: value.freeze(), ..Default::default() };
         let _: HeaderOnly = connection.unary(path::PUT, &request).await?;
     }
 }

@@ -55,6 +55,7 @@ const MEASURE: u8 = 1;
 const END: u8 = 2;
 
 /// State shared by the client threads.
+#[derive(Default)]
 struct Progress {
     phase: AtomicU8,
     ready: AtomicUsize,
@@ -98,12 +99,7 @@ impl Load {
         trigger: &dyn Fn() -> Result<()>,
         concurrent: impl FnOnce() -> Result<T>,
     ) -> Result<(Figures, T)> {
-        let progress = Arc::new(Progress {
-            phase: AtomicU8::new(WARM_UP),
-            ready: AtomicUsize::new(0),
-            done: AtomicU64::new(0),
-            failed: AtomicBool::new(false),
-        });
+        let progress = Arc::new(Progress { phase: AtomicU8::new(WARM_UP), ..Progress::default() });
         thread::scope(|scope| {
             let threads: Vec<_> = (0..self.threads.max(1))
                 .map(|thread| {

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -321,14 +320,9 @@ fn size(cluster: &mut Cluster, scale: &Scale, outcome: &mut PartOutcome) -> Resu
 }
 
 fn fill(name: &str, keys: &Arc<Keyspace>, scale: &Scale) -> Load {
-    Load {
-        name: name.to_owned(),
-        clients: FILL_CLIENTS.min(keys.len()),
-        threads: scale.threads,
-        operation: Operation::Fill(keys.clone(), Arc::new(AtomicUsize::new(0))),
-        warm_up: Duration::ZERO,
-        extent: Extent::Count(keys.len() as u64),
-    }
+    let operation = Operation::Fill(keys.clone(), Arc::default());
+    let timed = scale.load(name.to_owned(), FILL_CLIENTS.min(keys.len()), operation);
+    Load { warm_up: Duration::ZERO, extent: Extent::Count(keys.len() as u64), ..timed }
 }
 
 fn report(figures: Figures) -> Figures {
