@@ -104,11 +104,13 @@ pub(crate) fn start(parts: &Parts, tasks: &Tasks) {
             .boxed()
     });
     spawn(host("image-archives"), |it, _| it.archives.watch().boxed());
-    spawn(Job::new("sync-loop", Impact::Unready, CHECK_HOST).with_grace(SYNC_LOOP_GRACE), |it, _| {
+    spawn(Job::new("sync-loop", Impact::Unready, CHECK_HOST).with_grace(SYNC_LOOP_GRACE), |it, task| {
         Box::pin(async move {
             // A pod that started before its image is imported would try to pull it.
-            it.stop.run_until_cancelled(it.archives.wait_for_first_scan()).await;
-            sync_loop::run(it.workers, it.pods, it.stop).await;
+            tokio::select! {
+                () = it.archives.wait_for_first_scan() => sync_loop::run(it.workers, it.pods, &task).await,
+                () = task.stopping() => {}
+            }
         })
     });
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use client::{Informer, ObjectKey};
+use component_base::Task;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
 
 use crate::admission::fit::has_started;
 use crate::context::NodeContext;
@@ -22,8 +22,8 @@ use crate::pod::identity::{self, PodIdentity, runtime_uid};
 use crate::pod_workers::worker::{DesiredPod, Worker, WorkerContext};
 use crate::static_pods::{self, StaticPods};
 
-/// Runs the sync loop and all pod workers until `stop` is cancelled.
-pub(crate) async fn run(shared: Arc<WorkerContext>, pods: Informer<Pod>, stop: CancellationToken) {
+/// Runs the sync loop and all pod workers until `task` is stopped.
+pub(crate) async fn run(shared: Arc<WorkerContext>, pods: Informer<Pod>, task: &Task) {
     let dirty = Arc::new(Dirty::default());
     let marks = dirty.clone();
     pods.on_change(move |change| {
@@ -52,7 +52,7 @@ pub(crate) async fn run(shared: Arc<WorkerContext>, pods: Informer<Pod>, stop: C
             sync_loop.tasks.spawn(Box::pin(source));
             tokio::select! {
                 _ = sync_loop.statics.wait_for(Option::is_some) => {}
-                () = stop.cancelled() => return,
+                () = task.stopping() => return,
             }
             sync_loop.terminate_replaced_statics().await;
             sync_loop.update_statics();
@@ -69,7 +69,7 @@ pub(crate) async fn run(shared: Arc<WorkerContext>, pods: Informer<Pod>, stop: C
     relist.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            () = stop.cancelled() => break,
+            () = task.stopping() => break,
             () = sync_loop.pods.wait_for_version(1), if !sync_loop.api_synced => sync_loop.on_api_synced(),
             () = dirty.notify.notified(), if sync_loop.api_synced => {
                 for (uid, key) in dirty.take() {
