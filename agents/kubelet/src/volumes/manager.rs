@@ -338,7 +338,12 @@ impl VolumeManager {
             // As upstream, fsGroup is not applied to a hostPath, which pods with different groups may share.
             Backing::HostPath(source, dir_mode) => {
                 let path = match bound.as_deref() {
-                    Some(Bound { claim, volume }) if claim::is_provisioned(volume) => {
+                    Some(Bound { claim, volume: persistent }) if claim::is_provisioned(persistent) => {
+                        // A restore can bring back a pod that was deleted since the backup. It starts over, with empty
+                        // ephemeral volumes, just as its emptyDir volumes are empty.
+                        if volume.ephemeral.is_some() && !self.pod_dir(&PodIdentity::of(pod).uid).exists() {
+                            host_path(&*self.host, &source, dir_mode).map_err(&failed)?;
+                        }
                         local_path::set_up(&*self.host, &self.client, claim, &source, dir_mode).await
                     }
                     _ => host_path(&*self.host, &source, dir_mode),
