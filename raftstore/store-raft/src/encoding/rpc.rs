@@ -17,6 +17,8 @@ use crate::encoding::raft_values::{PositionWire, VoteWire};
 
 /// The format version of peer messages.
 const PEER_FORMAT: u8 = 3;
+/// The start of the reason with which a member refuses a method of a later release. It is part of the wire format.
+pub(crate) const UNKNOWN_METHOD: &str = "unknown peer method";
 
 /// Encodes a peer message.
 pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {

@@ -33,6 +33,8 @@ const DISPLACED_MAX: usize = 8;
 /// The checks that peers may refuse before a process campaigns without being recognized. It may have the only log that can
 /// win, and a peer cannot identify it if that runs an earlier release or has not yet learned of the member.
 const REFUSALS_MAX: u32 = 6;
+/// The end of the reason with which a peer refuses to identify a member that it lacks. It is part of the wire format.
+const UNKNOWN_MEMBER: &str = "is not known here";
 /// Why a process does not campaign, as part of the explanation that there is no leader.
 const UNRECOGNIZED: &str =
     "it does not campaign because it may be a clone; let the others reach it at its peer address";
@@ -73,10 +75,15 @@ pub(crate) enum Standing {
     Recognized,
     /// No peer has answered, or none reaches the member's address.
     Unknown,
-    /// No peer has recognized it, and one has refused the question.
+    /// No peer has recognized it, and one is unable to, because it does not know the question or the member.
     Refused,
     /// It is a copy, and has stopped with this message.
     Copy(String),
+}
+
+/// Broken connections and stopped peers also cause refusals. Those must not count, or a copy could wait them out.
+fn is_unable_to_identify(reason: &str) -> bool {
+    reason.starts_with(rpc::UNKNOWN_METHOD) || reason.ends_with(UNKNOWN_MEMBER)
 }
 
 /// Checks that this process is its member, and answers the checks of the peers.
@@ -130,7 +137,7 @@ impl<E: Env> CloneDetector<E> {
             return Ok(Some(self.process));
         }
         if !state.is_member(member) {
-            return Err(PeerCallError::Refused(format!("member {member} is not known here")));
+            return Err(PeerCallError::Refused(format!("member {member} {UNKNOWN_MEMBER}")));
         }
         let sent = state.env.now();
         let Ok(Some(process)) = self.ask(member, member).await else { return Ok(None) };
@@ -168,7 +175,9 @@ impl<E: Env> CloneDetector<E> {
                     self.leadership.objections.lock().remove(&me);
                 }
                 Ok(Some(_)) => return Standing::Copy(self.stop_copy().await),
-                Err(PeerCallError::Refused(_)) => unrecognized = Standing::Refused,
+                Err(PeerCallError::Refused(reason)) if is_unable_to_identify(&reason) => {
+                    unrecognized = Standing::Refused
+                }
                 Ok(None) | Err(_) => {}
             }
         }

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -51,24 +52,53 @@ async fn copy_does_not_campaign_while_the_original_is_unreachable() {
     cluster.holder().await;
 }
 
-/// A member of a release that cannot identify others.
-struct EarlierRelease(Arc<dyn PeerService>);
+/// A member that refuses every request to identify another, and counts those requests.
+struct Refusing {
+    service: Arc<dyn PeerService>,
+    reason: &'static str,
+    count: Arc<AtomicU32>,
+}
 
 #[async_trait]
-impl PeerService for EarlierRelease {
+impl PeerService for Refusing {
     async fn handle(&self, from: MemberId, method: PeerMethod, body: Bytes) -> Result<Bytes, PeerCallError> {
         if method == PeerMethod::Identify {
-            return Err(PeerCallError::Refused("unknown peer method".to_owned()));
+            self.count.fetch_add(1, Ordering::Relaxed);
+            return Err(PeerCallError::Refused(self.reason.to_owned()));
         }
-        self.0.handle(from, method, body).await
+        self.service.handle(from, method, body).await
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_does_not_campaign_because_its_checks_fail() {
+    let mut cluster = Cluster::start(3).await;
+    let original = leave_one_follower(&mut cluster).await;
+    let count = Arc::new(AtomicU32::new(0));
+    cluster.intercept(cluster.ids()[0], |service| Refusing {
+        service,
+        reason: "connection reset",
+        count: count.clone(),
+    });
+    copy_data(&cluster, original, 11);
+    let copy = start_elsewhere(&cluster, original, 11).await.expect("nothing shows that this is a copy");
+    let term = copy.handle().status().term;
+    for checks in 1..=20 {
+        cluster
+            .eventually("it asks again", |_| (count.load(Ordering::Relaxed) >= checks).then_some(()))
+            .await;
+        assert_eq!(copy.handle().status().term, term);
+    }
+    copy.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_is_elected_by_a_peer_that_cannot_identify_it() {
     let mut cluster = Cluster::start(3).await;
     let id = leave_one_follower(&mut cluster).await;
-    cluster.intercept(cluster.ids()[0], EarlierRelease);
+    // This is how release 0.3.0 responds.
+    let reason = "unknown peer method 17";
+    cluster.intercept(cluster.ids()[0], |service| Refusing { service, reason, count: Arc::default() });
     let member = start_elsewhere(&cluster, id, id).await.expect("it is not a copy");
     cluster
         .eventually("it leads", |_| (member.handle().status().role == MemberRole::Leader).then_some(()))

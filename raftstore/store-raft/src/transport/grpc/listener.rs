@@ -25,6 +25,7 @@ use transport::listener::{
 };
 use transport::{BoxError, Stream};
 
+use crate::encoding::rpc::UNKNOWN_METHOD;
 use crate::transport::grpc::client::TonicNet;
 use crate::transport::grpc::connection::{
     CONNECTION_WINDOW_BYTES, FRAME_BYTES, SLOW_HANDSHAKE_TIMEOUT, STREAM_WINDOW_BYTES, keepalive_failure,
@@ -243,7 +244,7 @@ async fn dispatch(net: TonicNet, named: Option<MemberId>, call: Call) -> Result<
     }
     let me = net.inner.me;
     let method = method(call.method)
-        .ok_or_else(|| PeerCallError::Refused(format!("unknown peer method {}", call.method)))?;
+        .ok_or_else(|| PeerCallError::Refused(format!("{UNKNOWN_METHOD} {}", call.method)))?;
     // A caller fetching cluster information does not know this member's ID.
     if call.to != me.0 && method != PeerMethod::Introduce {
         return Err(PeerCallError::Refused(format!("this is member {me}, not member {}", call.to)));
