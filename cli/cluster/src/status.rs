@@ -290,6 +290,7 @@ async fn find_disagreements(admin: &Admin, members: &[MasterReport]) -> Vec<Stri
         cluster: member.cluster_id.clone(),
         is_leader: role == "Leader",
         applied_index: replica.applied_index,
+        state_hash: replica.state_hash.clone(),
     };
     let responding = || members.iter().filter(|member| member.replica.is_some());
     let samples: Vec<Sample> = responding()

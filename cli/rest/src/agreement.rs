@@ -22,6 +22,8 @@ pub struct Sample {
     pub is_leader: bool,
     /// The index of the newest log entry that it has applied.
     pub applied_index: u64,
+    /// The hash of its state at that index.
+    pub state_hash: String,
 }
 
 /// The followers that are behind their leader: for each, its applied index and the time since which it has had it.
@@ -47,6 +49,9 @@ impl Progress {
                  join them to the other",
                 sides.join(" and ")
             )];
+        }
+        if let Some(problem) = divergence(samples) {
+            return vec![problem];
         }
         let leaders: Vec<&Sample> = samples.iter().filter(|sample| sample.is_leader).collect();
         let leader = match leaders[..] {
@@ -83,38 +88,22 @@ impl Progress {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn sample(name: &str, cluster: Option<&str>, is_leader: bool, applied_index: u64) -> Sample {
-        Sample { name: name.to_owned(), cluster: cluster.map(str::to_owned), is_leader, applied_index }
+/// Reports two masters that have applied the same entries with different results. A master that a majority outvotes
+/// stops by itself, but if no majority agrees, all of them keep running.
+fn divergence(samples: &[Sample]) -> Option<String> {
+    let mut first_at_index = BTreeMap::new();
+    for sample in samples {
+        let first = first_at_index.entry(sample.applied_index).or_insert(sample);
+        if first.state_hash != sample.state_hash {
+            return Some(format!(
+                "the data of {} and {} has diverged by log entry {}; compare the state hashes in `xebec status -o wide`, \
+                 and replace the master that differs from the others, or restore a backup if no majority agrees",
+                first.name, sample.name, sample.applied_index
+            ));
+        }
     }
-
-    #[test]
-    fn two_clusters_and_two_leaders_are_named() {
-        let judge = |cluster, is_leader| {
-            let samples = [sample("a", Some("one"), true, 5), sample("b", cluster, is_leader, 5)];
-            Progress::default().observe(&samples, Duration::ZERO).concat()
-        };
-        assert_eq!(judge(Some("one"), false), "");
-        assert_eq!(judge(None, false), "");
-        assert!(judge(Some("two"), false).contains("one on a and two on b"));
-        assert!(judge(None, true).contains("a and b each claim to be the leader"));
-    }
-
-    #[test]
-    fn a_follower_is_stuck_only_if_it_is_behind_and_does_not_move() {
-        let last_of = |rounds: [(u64, u64); 3]| {
-            let (mut progress, mut problems) = (Progress::default(), Vec::new());
-            for (round, (leader, follower)) in (0..).zip(rounds) {
-                let samples = [sample("a", None, true, leader), sample("b", None, false, follower)];
-                problems = progress.observe(&samples, STUCK_AFTER / 2 * round);
-            }
-            problems.concat()
-        };
-        assert!(last_of([(9, 5), (9, 5), (9, 5)]).starts_with("b is stuck at log entry 5"));
-        assert_eq!(last_of([(900, 5), (950, 6), (999, 6)]), "", "it is slow");
-        assert_eq!(last_of([(5, 5), (5, 5), (6, 5)]), "", "the cluster was idle");
-    }
+    None
 }
+
+#[cfg(test)]
+mod tests;

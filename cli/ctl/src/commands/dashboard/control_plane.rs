@@ -87,6 +87,7 @@ impl ControlPlane {
                         cluster: probe.cluster.clone(),
                         is_leader: probe.status.role == "Leader",
                         applied_index: probe.status.replica.applied_index,
+                        state_hash: probe.status.replica.state_hash.clone(),
                     });
                     problems.extend(task_problems(name, &probe.status));
                     pressures.push((name.as_str(), probe.status.pressure.clone()));
