@@ -62,7 +62,7 @@ build:
 release package acceptance bench-envtest bench-etcd bench-cross-check bench-outages bench-overload bench-scale bench-upstream: PROFILE = release
 release: build
 
-# Builds a .deb, an .rpm, a tarball, an OCI image and their checksums in target/package/, for each architecture.
+# Builds a .deb, an .rpm, a tarball, an OCI image, an SBOM and their checksums in target/package/, for each architecture.
 package:
 	@.ci/packages package
 	for architecture in $(ARCHITECTURES); do \
