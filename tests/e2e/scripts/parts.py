@@ -3,7 +3,7 @@
 import os
 import re
 import shutil
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from common import SCRIPTS, Failure, output, quote, read
 
@@ -67,6 +67,8 @@ class Part:
     lines: int | None = 10
     # A command that compiles what the part needs. It does not count toward the time limit.
     build: str = ""
+    # The time after which a piece is stopped, and fails.
+    minutes_max: int = 90
 
     def pieces(self):
         """Returns the command of each piece, by the piece's full name."""
@@ -189,6 +191,19 @@ def trial_part(name, files, trials=(), needs="", lines=10):
     return Part(name, commands, files, f"root systemd-nspawn {needs}", lines)
 
 
+def reference_cluster_parts():
+    files = ("testdata/patroni systemd/reference_cluster.py systemd/databases.py systemd/rows.py go/production "
+             f"{DOCS}/examples/production {DOCS}/guide/production.md")
+    soak = trial_part("soak", f"{files} scripts/trends.py scripts/admin_api.py", needs="/dev/loop-control gnuplot")
+    command = f'SOAK_MINUTES=120 {soak.commands}; install -Dm644 "$TARGET/systemd/soak/soak.png" docs/acceptance/soak'
+    soaks = {"steady": f"SOAK_FAULTS=0 {command}-steady.png", "faults": f"SOAK_FAULTS=1 {command}-faults.png"}
+    return [
+        trial_part("production", files, needs="/dev/loop-control", lines=40),
+        # A soak cannot be cut into pieces, because a restart would hide a leak.
+        replace(soak, commands=soaks, minutes_max=150, build='"$SCRIPTS/production-programs" "$TARGET/upstream"'),
+    ]
+
+
 def host_parts():
     networks = f"systemd/networks.py {DOCS}/guide/networking.md"
     cross = 'cli/xebec/packaging/cross arm64 "${ARM64_PROFILE:-release}"'
@@ -205,8 +220,7 @@ def host_parts():
              f"scripts/guides testdata/guides.toml ../../Makefile ../../README.md {DOCS}", lines=None),
         trial_part("systemd", f"{DOCS}/guide/multi-host.md {DOCS}/guide/upgrade.md",
                    trials=["install", "upgrade", "power-cuts"], needs="qemu-system-x86_64", lines=30),
-        trial_part("production", "testdata/patroni systemd/databases.py systemd/rows.py go/production "
-                   f"{DOCS}/examples/production {DOCS}/guide/production.md", needs="/dev/loop-control", lines=40),
+        *reference_cluster_parts(),
         trial_part("flannel", f"{networks} testdata/flannel-plugin-stand-in"),
         trial_part("cilium", f"{networks} go/cilium", needs="micromamba /sys/kernel/btf/vmlinux"),
         trial_part("opa", f"go/opa {DOCS}/guide/extending-the-api.md"),
@@ -228,8 +242,8 @@ def load_parts():
         Part("pods", '"$XEBEC" bench pods', lines=30),
         Part("footprint", '"$XEBEC" bench footprint', lines=30),
         Part("bench-overload", f'{sandbox} "$XEBEC" bench overload --dir "$TARGET/bench-overload"', lines=105),
-        Part("churn", f'{sandbox} "$SCRIPTS/churn" "$XEBEC" "$TARGET/churn"', "scripts/churn scripts/admin_api.py",
-             lines=2),
+        Part("churn", f'{sandbox} "$SCRIPTS/churn" "$XEBEC" "$TARGET/churn"',
+             "scripts/churn scripts/admin_api.py scripts/trends.py", lines=2),
     ]
 
 

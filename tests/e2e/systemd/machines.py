@@ -3,11 +3,13 @@
 import contextlib
 import fcntl
 import os
+import re
 import signal
 import struct
 from pathlib import Path
+from typing import NamedTuple
 
-from common import run, write
+from common import output, read, run, write
 from trial import PACKAGE, REGISTRY, WORK, Host
 
 UPSTREAM = Path(os.environ["UPSTREAM"])
@@ -25,6 +27,13 @@ def install_template():
     TEMPLATE.run("systemctl poweroff", check=False)
     TEMPLATE.await_power_off()
     write(TEMPLATE.root / "etc/machine-id", "")
+
+
+class Usage(NamedTuple):
+    """The anonymous resident memory and the open files of a process."""
+
+    mebibytes: float
+    descriptors: int
 
 
 class Machine(Host):
@@ -51,6 +60,23 @@ class Machine(Host):
         run("mount", "--mkdir", "-t", "overlay", "-o", layers, "root", self.root)
         # containerd cannot keep its own overlays on an overlay.
         run("mount", "--mkdir", "--bind", self.disk / "xebec", self.root / "var/lib/xebec")
+
+    def xebec_processes(self):
+        """Returns the usage of each process of Xebec's services, by its PID outside the machine."""
+        processes = {}
+        for process in Path("/proc").glob("[0-9]*"):
+            # Any process may end meanwhile.
+            with contextlib.suppress(OSError):
+                cgroups = read(process / "cgroup")
+                is_service = self.cgroups[0].name in cgroups and not re.search(r"/run-\w+\.scope", cgroups)
+                if is_service and (process / "exe").readlink().name == "xebec":
+                    kibibytes = sum(map(int, re.findall(r"RssAnon:\s+(\d+)", read(process / "status"))))
+                    processes[int(process.name)] = Usage(kibibytes / 1024, len(os.listdir(process / "fd")))
+        return processes
+
+    def data_mebibytes(self):
+        """Returns the size of /var/lib/xebec. It is no error if a file disappears during the count."""
+        return int(output("du", "-sk", self.disk / "xebec", check=False).split()[0]) / 1024
 
     def stop_disk(self):
         descriptor = os.open(self.disk, os.O_RDONLY)
