@@ -1,4 +1,3 @@
-
 use super::*;
 
 fn sample(name: &str, cluster: Option<&str>, is_leader: bool, applied_index: u64) -> Sample {
