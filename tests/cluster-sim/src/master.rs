@@ -29,6 +29,8 @@ use crate::world::{self, Host, Process, net};
 
 /// The name of a master's child process.
 pub(crate) const CONTROLLERS: &str = "controllers";
+/// The cores of a master. Its API server starts as many requests at once as these can finish soon.
+pub(crate) const CORES: u32 = 2;
 /// The default capacity of a Unix socket on Linux.
 const SOCKET_BUFFER_BYTES: usize = 208 << 10;
 
@@ -72,7 +74,7 @@ struct SimulatedHost {
 #[async_trait]
 impl MasterHost for SimulatedHost {
     fn size(&self) -> component_base::host::Host {
-        component_base::host::Host { cores: 2, memory_bytes: 4 << 30 }
+        component_base::host::Host { cores: CORES as usize, memory_bytes: 4 << 30 }
     }
 
     /// All history stays in memory, because sled starts threads that the simulator cannot schedule.

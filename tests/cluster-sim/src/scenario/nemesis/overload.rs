@@ -13,6 +13,7 @@ use serde_json::json;
 use tokio::time::{Instant, interval, sleep};
 
 use super::injection::Injection;
+use crate::master::CORES;
 use crate::scenario::context::Context;
 use crate::scenario::plan::pick;
 
@@ -45,7 +46,9 @@ pub(super) async fn flood(fault: &mut Injection<'_>) -> Result<()> {
     let noisy: Vec<Api> = (0..connections).map(|_| connect(context, url, token)).collect::<Result<_>>()?;
     let quiet = [connect(context, url, Some(&quiet_token))?];
 
-    process.set_byte_time(LIST_TIME / LIST_BYTES);
+    // One simulated thread does the work of all cores.
+    let time_per_list = LIST_TIME / CORES;
+    process.set_byte_time(time_per_list / LIST_BYTES);
     fault.begin(&format!("as {who} with {connections} connections, overload"), &nodes);
     let (from, observed) = (context.recorder.now(), duration + RECOVERY + STATUS_INTERVAL);
     let load = async {
@@ -55,7 +58,7 @@ pub(super) async fn flood(fault: &mut Injection<'_>) -> Result<()> {
             sleep(RECOVERY).await;
             list_steadily(context, &noisy, NOISY, PROBE_INTERVAL, STATUS_INTERVAL).await
         };
-        tokio::join!(list_steadily(context, &noisy, NOISY, LIST_TIME / OVERLOAD_FACTOR, duration), end)
+        tokio::join!(list_steadily(context, &noisy, NOISY, time_per_list / OVERLOAD_FACTOR, duration), end)
     };
     let ((flood, afterwards), bystander, observations) = tokio::join!(
         load,
@@ -67,7 +70,7 @@ pub(super) async fn flood(fault: &mut Injection<'_>) -> Result<()> {
     // Beside another fault, only the rules of every run apply.
     if context.recorder.history().faults.len() == 1 {
         let until = from + duration.as_nanos() as u64;
-        let capacity = duration.div_duration_f64(LIST_TIME) as usize;
+        let capacity = duration.div_duration_f64(time_per_list) as usize;
         let episode =
             Episode { from, until, capacity, flood, afterwards, bystander, observations: observations? };
         context.recorder.finding(
