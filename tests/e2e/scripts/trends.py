@@ -7,6 +7,11 @@ from dataclasses import dataclass
 from common import Failure, run, write
 
 
+def p90(values):
+    """Returns the 90th percentile."""
+    return sorted(values)[len(values) * 9 // 10]
+
+
 @dataclass
 class Series:
     """One quantity, and how to tell that it grows."""
