@@ -40,6 +40,12 @@ BENCHMARK_FLAGS ?=
 NODES ?= 5000
 PODS ?= 150000
 
+# Error messages name source files, including generated and downloaded ones. The release binary must not depend on
+# where those are, or nobody could reproduce it.
+PATH_MAPS = $(abspath $(CARGO_TARGET_DIR))=/target $(or $(CARGO_HOME),$(HOME)/.cargo)=/cargo
+BUILD_ENV = $(if $(filter release,$(PROFILE)),RUSTFLAGS="$$RUSTFLAGS $(PATH_MAPS:%=--remap-path-prefix=%)" \
+  CFLAGS="$$CFLAGS $(PATH_MAPS:%=-ffile-prefix-map=%)")
+
 # `cargo clean` deletes the binary but leaves the cluster running, so rebuild it when needed.
 ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
@@ -56,17 +62,21 @@ down:
 
 build:
 	@.ci/packages run
-	cargo build --profile $(PROFILE) --locked -p xebec
+	$(BUILD_ENV) cargo build --profile $(PROFILE) --locked -p xebec
 
 # The fully optimized binary, which packages, acceptance and benchmarks use unless PROFILE is on the command line.
 release package acceptance bench-envtest bench-etcd bench-cross-check bench-outages bench-overload bench-scale bench-upstream: PROFILE = release
 release: build
 
+# Builds only the binary that the packages of an architecture contain, and prints its path.
+binary-%:
+	@$(BUILD_ENV) cli/xebec/packaging/cross $* $(PROFILE)
+
 # Builds a .deb, an .rpm, a tarball, an OCI image, an SBOM and their checksums in target/package/, for each architecture.
 package:
 	@.ci/packages package
 	for architecture in $(ARCHITECTURES); do \
-	  xebec=$$(cli/xebec/packaging/cross $$architecture $(PROFILE)) && \
+	  xebec=$$($(BUILD_ENV) cli/xebec/packaging/cross $$architecture $(PROFILE)) && \
 	  cli/xebec/packaging/build "$$xebec" $(CARGO_TARGET_DIR)/package || exit; \
 	done
 

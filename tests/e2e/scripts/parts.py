@@ -195,8 +195,14 @@ def reference_cluster_parts():
     files = ("testdata/patroni systemd/reference_cluster.py systemd/databases.py systemd/rows.py go/production "
              f"{DOCS}/examples/production {DOCS}/guide/production.md")
     soak = trial_part("soak", f"{files} scripts/trends.py scripts/admin_api.py", needs="/dev/loop-control gnuplot")
-    command = f'SOAK_MINUTES=120 {soak.commands}; install -Dm644 "$TARGET/systemd/soak/soak.png" docs/acceptance/soak'
-    soaks = {"steady": f"SOAK_FAULTS=0 {command}-steady.png", "faults": f"SOAK_FAULTS=1 {command}-faults.png"}
+    # The next piece would overwrite the samples and the journals.
+    soaks = {name: f"""
+        SOAK_MINUTES=120 SOAK_FAULTS={has_faults} {soak.commands} || status=$?
+        rm -rf "$TARGET/systemd/soak-{name}"
+        mv "$TARGET/systemd/soak" "$TARGET/systemd/soak-{name}"
+        install -Dm644 "$TARGET/systemd/soak-{name}/soak.png" docs/acceptance/soak-{name}.png
+        exit ${{status:-0}}
+    """ for name, has_faults in (("steady", 0), ("faults", 1))}
     return [
         trial_part("production", files, needs="/dev/loop-control", lines=40),
         # A soak cannot be cut into pieces, because a restart would hide a leak.
@@ -206,7 +212,7 @@ def reference_cluster_parts():
 
 def host_parts():
     networks = f"systemd/networks.py {DOCS}/guide/networking.md"
-    cross = 'cli/xebec/packaging/cross arm64 "${ARM64_PROFILE:-release}"'
+    cross = 'make --no-print-directory binary-arm64 PROFILE="${ARM64_PROFILE:-release}"'
     # The scenario switches the members of a store between the architectures under load.
     arm64 = f"""
         arm64=$({cross})
@@ -228,6 +234,8 @@ def host_parts():
         Part("cgroup-v2", each(GUEST_SCENARIOS, MAKE + " cgroup-v2 SCENARIOS={}::"),
              f"scripts/cgroup-v2 scripts/*guest {scenario_files(*GUEST_SCENARIOS)}", needs="root qemu-system-x86_64"),
         Part("arm64", arm64, f"scripts/arm64 {scenario_files('membership')}", lines=12, build=cross),
+        Part("reproducible", '"$SCRIPTS/reproducible" "$XEBEC" "$TARGET"', "scripts/reproducible ../../Makefile",
+             needs="", lines=1),
     ]
 
 
