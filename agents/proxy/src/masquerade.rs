@@ -34,7 +34,7 @@ pub fn remove(table: &str) -> Result<(), ProxyError> {
 fn ruleset(source: Subnet, excluded: &[Subnet]) -> Ruleset {
     let mut matches = vec![Match::Source(source), Match::DestinationNot(source)];
     matches.extend(excluded.iter().copied().map(Match::DestinationNot));
-    let rules = Arc::new(vec![Rule { matches, action: Action::Masquerade }]);
+    let rules = Arc::new(vec![Rule { matches, action: Action::Masquerade(None) }]);
     let mut ruleset = Ruleset::default();
     ruleset.chains.insert(ChainName::from("leaving"), Chain { hook: Some(Hook::NatPostrouting), rules });
     ruleset
@@ -51,6 +51,6 @@ mod tests {
         let ruleset = ruleset(source, &[pods]);
         let rules = &ruleset.chains["leaving"].rules;
         let matches = vec![Match::Source(source), Match::DestinationNot(source), Match::DestinationNot(pods)];
-        assert_eq!(**rules, [Rule { matches, action: Action::Masquerade }]);
+        assert_eq!(**rules, [Rule { matches, action: Action::Masquerade(None) }]);
     }
 }

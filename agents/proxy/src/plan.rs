@@ -79,14 +79,13 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
     let config = &context.config;
     let mut fragment = Fragment::default();
     let mut dispatch = vec![Rule { matches: Vec::new(), action: Action::Dispatch(Map::Services) }];
-    let mut leaving = vec![Rule { matches: vec![Match::Marked], action: Action::Masquerade }];
+    let snat: ChainName = "source-nat".into();
+    let masquerade = |matches| Rule { matches, action: Action::Goto(snat.clone()) };
+    let mut leaving = vec![masquerade(vec![Match::Marked])];
     if !config.replaced.services {
         dispatch.push(add_shared_chains(&mut fragment, context));
         // A pod that reaches itself through a Service would reply without reversing the DNAT.
-        leaving.push(Rule {
-            matches: vec![Match::Dnatted, Match::In(Map::Hairpins)],
-            action: Action::Masquerade,
-        });
+        leaving.push(masquerade(vec![Match::Dnatted, Match::In(Map::Hairpins)]));
     }
     fragment.hooked("nat-prerouting", Hook::NatPrerouting, dispatch.clone());
     fragment.hooked("nat-output", Hook::NatOutput, dispatch);
@@ -94,15 +93,19 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
     if !config.replaced.pod_network {
         // External hosts have no route to pod IPs.
         let matches = vec![Match::Source(config.pod_cidr), Match::DestinationNot(config.pod_cidr)];
-        leaving.push(Rule { matches, action: Action::Masquerade });
+        leaving.push(masquerade(matches));
     }
     if let Some(own) = context.bridged_pods {
-        leaving.push(Rule {
-            matches: vec![Match::Dnatted, Match::Source(own), Match::Destination(own)],
-            action: Action::Masquerade,
-        });
+        leaving.push(masquerade(vec![Match::Dnatted, Match::Source(own), Match::Destination(own)]));
     }
     fragment.hooked("nat-postrouting", Hook::NatPostrouting, leaving);
+    // If a flow got the overlay's port, a pod's replies would enter the overlay once this node has forgotten the flow.
+    // The kernel translates a privileged port to another privileged one, which NFS servers require.
+    let udp = Rule {
+        matches: vec![Match::SourcePorts(Protocol::Udp, 1024..=u16::MAX)],
+        action: Action::Masquerade(Some(overlay::PORT + 1..=u16::MAX)),
+    };
+    fragment.chain(&snat, vec![udp, Rule { matches: Vec::new(), action: Action::Masquerade(None) }]);
 
     let reject =
         |set| Rule { matches: vec![Match::New, Match::In(set)], action: Action::Goto(REJECT_CHAIN.into()) };

@@ -203,6 +203,8 @@ pub enum Match {
     Protocol(Protocol),
     /// The packet has this protocol, and its destination port is in a range.
     Ports(Protocol, RangeInclusive<u16>),
+    /// The packet has this protocol, and its source port is in a range.
+    SourcePorts(Protocol, RangeInclusive<u16>),
     /// The packet is ICMP.
     Icmp,
     /// The destination address, protocol and port are in a peer set.
@@ -230,8 +232,8 @@ pub enum Action {
     Reject,
     /// Sets the masquerade mark.
     Mark,
-    /// Clears the mark and SNATs to the address of the outgoing interface.
-    Masquerade,
+    /// Clears the mark and SNATs to the address of the outgoing interface, and to a random port, optionally in a range.
+    Masquerade(Option<RangeInclusive<u16>>),
     /// DNATs to an address and port.
     Dnat(Ipv4Addr, u16),
     /// DNATs to the frontend's endpoint at this position. Continues with the next rule if it has none.

@@ -71,6 +71,7 @@ fn main() -> std::process::ExitCode {
         ),
         trial("forged_frames_do_not_leave_a_pod", forgery::forged_frames_do_not_leave_a_pod),
         trial("pods_cannot_reach_an_overlay_port", forgery::pods_cannot_reach_an_overlay_port),
+        trial("masquerading_avoids_the_overlay_port", forgery::masquerading_avoids_the_overlay_port),
         trial("endpoints_get_equal_shares", endpoints_get_equal_shares),
         trial("session_affinity_survives_a_full_sync", session_affinity_survives_a_full_sync),
         trial("host_ports_reach_their_pod", host_ports_reach_their_pod),

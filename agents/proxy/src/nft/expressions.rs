@@ -1,7 +1,7 @@
 //! Translates rules into nftables expressions.
 
 use std::ffi::CStr;
-use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 
 use network::Subnet;
 use nftnl::Rule as Message;
@@ -33,6 +33,8 @@ const STATUS_DST_NAT: u32 = 1 << 5;
 const PORT_UNREACHABLE: u8 = 3;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: randomizes source ports, which makes SNAT port collisions unlikely.
 const FULLY_RANDOM: u32 = 1 << 4;
+/// `NF_NAT_RANGE_PROTO_SPECIFIED`, without which the kernel ignores a range of ports.
+const PORTS_SPECIFIED: u32 = 1 << 1;
 
 /// Appends the expressions of `rule` to `message`. `random_map` is the ID of the rule's anonymous map, if it
 /// has one.
@@ -90,9 +92,10 @@ fn write_match(condition: &Match, to: &mut Message<'_>) {
             between(&range.start().octets(), &range.end().octets(), to);
         }
         Match::Protocol(protocol) => has_protocol(*protocol, to),
-        Match::Ports(protocol, ports) => {
+        Match::Ports(protocol, ports) | Match::SourcePorts(protocol, ports) => {
+            let offset = if matches!(condition, Match::Ports(..)) { PORT_OFFSET } else { 0 };
             has_protocol(*protocol, to);
-            load_header(libc::NFT_PAYLOAD_TRANSPORT_HEADER, PORT_OFFSET, 2, FIRST, to);
+            load_header(libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset, 2, FIRST, to);
             between(&ports.start().to_be_bytes(), &ports.end().to_be_bytes(), to);
         }
         Match::Icmp => {
@@ -170,15 +173,11 @@ fn write_action(action: &Action, random_map: u32, to: &mut Message<'_>) {
             ],
         }),
         Action::Mark => set_mark(!MASQUERADE_MARK, MASQUERADE_MARK, to),
-        Action::Masquerade => {
-            // Clear the mark, or a tunnel's outer packet would inherit it and be masqueraded too.
-            set_mark(!MASQUERADE_MARK, 0, to);
-            to.add_expr(&Raw {
-                name: c"masq",
-                attributes: vec![(number(sys::NFTNL_EXPR_MASQ_FLAGS), Value::Number(FULLY_RANDOM))],
-            });
+        Action::Masquerade(ports) => masquerade(ports.as_ref(), to),
+        Action::Dnat(address, port) => {
+            load_constants(&address.octets(), &port.to_be_bytes(), to);
+            dnat_to_registers(SECOND, to);
         }
-        Action::Dnat(address, port) => dnat(*address, *port, to),
         Action::DnatToEndpoint(position) => {
             look_up_packet(Map::Endpoints(*position), FIRST, to);
             dnat_to_registers(FIRST_PLUS_4, to);
@@ -313,9 +312,23 @@ fn verdict(code: i32, chain: Option<&str>, to: &mut Message<'_>) {
     to.add_expr(&Raw { name: c"immediate", attributes });
 }
 
-fn dnat(address: Ipv4Addr, port: u16, to: &mut Message<'_>) {
-    let parts: [(u32, &[u8]); 2] = [(FIRST, &address.octets()), (SECOND, &port.to_be_bytes())];
-    for (register, bytes) in parts {
+fn masquerade(ports: Option<&RangeInclusive<u16>>, to: &mut Message<'_>) {
+    // Clear the mark, or a tunnel's outer packet would inherit it and be masqueraded too.
+    set_mark(!MASQUERADE_MARK, 0, to);
+    let mut attributes = vec![(number(sys::NFTNL_EXPR_MASQ_FLAGS), Value::Number(FULLY_RANDOM))];
+    if let Some(ports) = ports {
+        load_constants(&ports.start().to_be_bytes(), &ports.end().to_be_bytes(), to);
+        attributes = vec![
+            (number(sys::NFTNL_EXPR_MASQ_FLAGS), Value::Number(FULLY_RANDOM | PORTS_SPECIFIED)),
+            (number(sys::NFTNL_EXPR_MASQ_REG_PROTO_MIN), Value::Number(FIRST)),
+            (number(sys::NFTNL_EXPR_MASQ_REG_PROTO_MAX), Value::Number(SECOND)),
+        ];
+    }
+    to.add_expr(&Raw { name: c"masq", attributes });
+}
+
+fn load_constants(first: &[u8], second: &[u8], to: &mut Message<'_>) {
+    for (register, bytes) in [(FIRST, first), (SECOND, second)] {
         to.add_expr(&Raw {
             name: c"immediate",
             attributes: vec![
@@ -324,7 +337,6 @@ fn dnat(address: Ipv4Addr, port: u16, to: &mut Message<'_>) {
             ],
         });
     }
-    dnat_to_registers(SECOND, to);
 }
 
 /// DNATs to the address in the first register, and to the port in `port_register`.

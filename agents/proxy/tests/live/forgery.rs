@@ -156,3 +156,26 @@ pub(crate) async fn pods_cannot_reach_an_overlay_port() -> Outcome {
     }
     Ok(())
 }
+
+/// A pod whose flow got the overlay's port could have its peer reply to the overlay, once the node has forgotten the flow.
+pub(crate) async fn masquerading_avoids_the_overlay_port() -> Outcome {
+    let api = FakeApi::new();
+    api.put(SERVICES, service(json!({})));
+    api.put(SLICES, slice(&[(B, "node1")]));
+    let cluster = cluster("snat", &api, Vec::new()).await?;
+    cluster.expect("a", (CLUSTER_IP, 80).into(), &format!("b {A}")).await?;
+    let server = cluster.udp_at("node2", 9000)?;
+    // One in nine of all unprivileged ports is at or below the overlay's, so this many flows would get some of them.
+    for port in (1000..1200).chain([overlay::PORT]) {
+        let client = cluster.udp_at("a", port)?;
+        client.send_to(b"request", (NODE_2, 9000)).await?;
+        let (_, source) = timeout(PATIENCE, server.recv_from(&mut [0; 64])).await??;
+        assert_eq!(source.ip(), NODE_1);
+        // NFS servers require a privileged port, which must therefore stay one.
+        let allowed = if port < 1024 { 1..=1023 } else { overlay::PORT + 1..=u16::MAX };
+        assert!(allowed.contains(&source.port()), "port {port} became {source}");
+        server.send_to(b"reply", source).await?;
+        assert_eq!(receive(&client).await?, "reply");
+    }
+    Ok(())
+}
