@@ -17,7 +17,7 @@ use futures::StreamExt;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
-use rest::agreement::{Progress, STUCK_AFTER, Sample};
+use rest::agreement::{Progress, STUCK_AFTER, Sample, divergence};
 use serde::Serialize;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -299,7 +299,8 @@ async fn find_disagreements(admin: &Admin, members: &[MasterReport]) -> Vec<Stri
     let (started, mut progress) = (Instant::now(), Progress::default());
     let mut problems = progress.observe(&samples, Duration::ZERO);
     let mut is_unsettled = !problems.is_empty() || progress.has_stood_still_since(Duration::ZERO);
-    while is_unsettled {
+    // Divergence is final, and might be missed if the masters were asked again at different indexes.
+    while is_unsettled && divergence(&samples).is_none() {
         tokio::time::sleep(RECHECK_INTERVAL).await;
         let (elapsed, deadline) = (started.elapsed(), Instant::now() + QUERY_TIMEOUT);
         let queries = responding().map(async |member| {

@@ -90,7 +90,7 @@ impl Progress {
 
 /// Reports two masters that have applied the same entries with different results. A master that a majority outvotes
 /// stops by itself, but if no majority agrees, all of them keep running.
-fn divergence(samples: &[Sample]) -> Option<String> {
+pub fn divergence(samples: &[Sample]) -> Option<String> {
     let mut first_at_index = BTreeMap::new();
     for sample in samples {
         let first = first_at_index.entry(sample.applied_index).or_insert(sample);
