@@ -37,12 +37,18 @@ pub struct Api {
 }
 
 impl Api {
-    /// Connects to the master at `url`, without failover, and waits until it responds.
-    pub async fn connect(url: &Uri, tls: &ClientTls) -> Result<Api> {
+    /// Creates a client for a master that may not be running yet.
+    pub fn new(url: &Uri, tls: &ClientTls) -> Result<Api> {
         let direct = Direct { connect_timeout: Some(HANDSHAKE_WAIT), ping: Some(PING), ..Direct::default() };
         let mut client = rest::Api::direct(&url.to_string(), tls, direct)?;
         client.user_agent = "xebec-drill";
         client.timeout = Some(RESPONSE_WAIT);
+        Ok(Api { client })
+    }
+
+    /// Connects to the master at `url`, without failover, and waits until it responds.
+    pub async fn connect(url: &Uri, tls: &ClientTls) -> Result<Api> {
+        let Api { client } = Api::new(url, tls)?;
         let started = std::time::Instant::now();
         while let Err(error) = client.request(Method::GET, LEADER_PATH, None, HANDSHAKE_WAIT).await {
             if started.elapsed() >= CONNECT_WAIT {

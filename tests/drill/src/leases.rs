@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
 use checker::LeaseClaim;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -18,31 +17,27 @@ const PERIOD: Duration = Duration::from_millis(15);
 const PERIOD_MAX: Duration = Duration::from_millis(240);
 
 /// Polls the leader endpoint of every master.
-pub(crate) struct LeaseWatch {
+pub struct LeaseWatch {
     tasks: JoinSet<Vec<LeaseClaim>>,
     stop: CancellationToken,
 }
 
 impl LeaseWatch {
-    /// Starts polling.
-    pub(crate) fn start(apis: &[Arc<Api>], recorder: &Arc<Recorder>, load: Load) -> LeaseWatch {
+    /// Starts polling. The masters are numbered from `first_member` on.
+    pub fn start(apis: &[Arc<Api>], first_member: u64, recorder: &Arc<Recorder>, load: Load) -> LeaseWatch {
         let stop = CancellationToken::new();
         let period = (PERIOD * load.slowdown()).min(PERIOD_MAX);
         let mut tasks = JoinSet::new();
-        for (member, api) in (1..).zip(apis) {
+        for (member, api) in (first_member..).zip(apis) {
             tasks.spawn(watch(api.clone(), member, period, recorder.clone(), stop.clone()));
         }
         LeaseWatch { tasks, stop }
     }
 
     /// Stops polling and returns all claims.
-    pub(crate) async fn stop(mut self) -> Result<Vec<LeaseClaim>> {
+    pub async fn stop(self) -> Vec<LeaseClaim> {
         self.stop.cancel();
-        let mut claims = Vec::new();
-        while let Some(more) = self.tasks.join_next().await {
-            claims.extend(more?);
-        }
-        Ok(claims)
+        self.tasks.join_all().await.concat()
     }
 }
 

@@ -27,7 +27,7 @@ mod fencing;
 pub mod file;
 mod harness;
 pub mod jepsen;
-mod leases;
+pub mod leases;
 pub mod live;
 mod local;
 pub mod manual;

@@ -44,7 +44,7 @@ impl Recording {
             .map(|api| Watch::start(api.clone(), CONFIG_MAPS, since))
             .collect();
         let observer = Observer::start(apis, recorder).await?;
-        let claims = LeaseWatch::start(apis, recorder, load);
+        let claims = LeaseWatch::start(apis, 1, recorder, load);
         Ok(Recording {
             first_master: apis[0].clone(),
             recorder: recorder.clone(),
@@ -59,7 +59,8 @@ impl Recording {
     pub async fn finish(self, more: Vec<Request>) -> Result<Vec<Change>> {
         let recorder = self.recorder;
         let requests = [self.traffic.stop().await?, more].concat();
-        let claims = self.claims.stop().await?;
+        let mut claims = self.claims.stop().await;
+        claims.append(&mut recorder.history().lease_claims);
         recorder.note(record::summary(&requests));
         let until = record::mark(&self.first_master).await?;
         let mut watches = Vec::new();

@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
-use crate::node::Stop;
 use anyhow::Result;
 use cluster::bootstrap::multi_host::data_dir;
 use cluster::clients::admin::Masters;
 use cluster::clients::members;
+use cluster::networking::Networking;
+use drill::api::Api;
+use drill::leases::LeaseWatch;
+use drill::traffic::Load;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use super::injection::Injection;
+use crate::node::Stop;
 use crate::scenario::context::Context;
 use crate::scenario::workload::{self, FENCED};
 
@@ -61,7 +65,12 @@ pub(super) async fn extra_master(fault: &mut Injection<'_>) -> Result<()> {
     let cluster = &fault.context.cluster;
     let extra = cluster.add_master(&format!("master-{}", cluster.config.masters + 1))?;
     cluster.join(&extra, &fault.holder()).await?;
+    let (recorder, member) = (&fault.context.recorder, extra.host.index() as u64 + 1);
+    let api = Api::new(&Networking::default().api_url(extra.host.ip()).parse()?, &cluster.tls()?)?;
+    let leases = LeaseWatch::start(&[api.into()], member, recorder, Load::Trickle);
     fault.last(&format!("join and later remove {} through", extra.name), &[fault.holder()]).await;
+    let claims = leases.stop().await;
+    recorder.history().lease_claims.extend(claims);
     extra.power_off()?;
     remove(fault.context, &extra.name).await
 }

@@ -40,7 +40,12 @@ pub(super) async fn isolate_worker(fault: &mut Injection<'_>) {
 /// running on the masters' promises.
 pub(super) async fn lose_quorum(fault: &mut Injection<'_>) {
     let masters = fault.context.cluster.masters();
-    fault.cut((0..masters.len()).flat_map(|master| separate(masters.len(), &[master])).collect());
+    // A master that has joined later is cut off too. Otherwise it could lead the others, and nothing would be broken.
+    let mut hosts = fault.context.cluster.nodes();
+    hosts.retain(|node| node.machine().is_none());
+    let hosts = indexes(&hosts);
+    let links = hosts.iter().flat_map(|from| hosts.iter().map(|to| (*from, *to)));
+    fault.cut(links.filter(|(from, to)| from != to).collect());
     fault.expect_notice(&masters);
     fault.last("cut all links between", &masters).await;
     fault.end();
