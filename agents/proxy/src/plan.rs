@@ -99,7 +99,7 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
         leaving.push(masquerade(vec![Match::Dnatted, Match::Source(own), Match::Destination(own)]));
     }
     fragment.hooked("nat-postrouting", Hook::NatPostrouting, leaving);
-    // If a flow got the overlay's port, a pod's replies would enter the overlay once this node has forgotten the flow.
+    // A flow that got the overlay's port would lose its first datagram to `filter-postrouting`.
     // The kernel translates a privileged port to another privileged one, which NFS servers require.
     let udp = Rule {
         matches: vec![Match::SourcePorts(Protocol::Udp, 1024..=u16::MAX)],
@@ -127,6 +127,11 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
         // Replies are exempt, since a client may happen to use that port.
         input.push(to_overlay(&[Match::Established], Action::Accept));
         forward.push(to_overlay(&[Match::Established], Action::Accept));
+        // A flow must not get that port by NAT, as after a clash of two flows, or a pod could reply to the overlay.
+        let from_overlay = Match::SourcePorts(Protocol::Udp, overlay::PORT..=overlay::PORT);
+        let translated =
+            Rule { matches: vec![from_overlay, Match::New, Match::Snatted], action: Action::Drop };
+        fragment.hooked("filter-postrouting", Hook::FilterPostrouting, vec![translated]);
         // A pod's packet that goes through a Service may have been masqueraded, and then has a node's address.
         for origin in [Match::Source(config.pod_cidr), Match::Dnatted] {
             forward.push(to_overlay(&[origin.clone(), Match::DestinationNot(config.pod_cidr)], Action::Drop));

@@ -153,6 +153,8 @@ pub enum Hook {
     NatOutput,
     /// SNAT of outgoing packets.
     NatPostrouting,
+    /// Filtering of outgoing packets after SNAT.
+    FilterPostrouting,
     /// Filtering of packets addressed to the node.
     FilterInput,
     /// Filtering of forwarded packets.
@@ -187,6 +189,8 @@ pub enum Match {
     New,
     /// The connection has been DNATed.
     Dnatted,
+    /// The connection's source address or port has been translated.
+    Snatted,
     /// The packet's key is in one of the table's fixed sets.
     In(Map),
     /// Holds at random, for one in this many packets.

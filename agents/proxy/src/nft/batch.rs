@@ -278,6 +278,7 @@ fn position(hook: Hook) -> (At, ChainType, i32) {
         Hook::NatPrerouting => (At::PreRouting, ChainType::Nat, libc::NF_IP_PRI_NAT_DST),
         Hook::NatOutput => (At::Out, ChainType::Nat, libc::NF_IP_PRI_NAT_DST),
         Hook::NatPostrouting => (At::PostRouting, ChainType::Nat, libc::NF_IP_PRI_NAT_SRC),
+        Hook::FilterPostrouting => (At::PostRouting, ChainType::Filter, libc::NF_IP_PRI_NAT_SRC + 1),
         Hook::FilterInput => (At::In, ChainType::Filter, libc::NF_IP_PRI_NAT_DST - 10),
         Hook::FilterForward => (At::Forward, ChainType::Filter, libc::NF_IP_PRI_NAT_DST - 10),
         Hook::FilterOutput => (At::Out, ChainType::Filter, libc::NF_IP_PRI_NAT_DST + 10),

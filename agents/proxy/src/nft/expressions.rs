@@ -29,6 +29,7 @@ const PORT_OFFSET: u32 = 2;
 
 const STATE_NEW: u32 = 8;
 const STATE_ESTABLISHED_OR_RELATED: u32 = 2 | 4;
+const STATUS_SRC_NAT: u32 = 1 << 4;
 const STATUS_DST_NAT: u32 = 1 << 5;
 const PORT_UNREACHABLE: u8 = 3;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`: randomizes source ports, which makes SNAT port collisions unlikely.
@@ -55,18 +56,10 @@ fn write_match(condition: &Match, to: &mut Message<'_>) {
             load_meta(libc::NFT_META_MARK, FIRST, to);
             any_bit(MASQUERADE_MARK, to);
         }
-        Match::New => {
-            load_connection(libc::NFT_CT_STATE, to);
-            any_bit(STATE_NEW, to);
-        }
-        Match::Dnatted => {
-            load_connection(libc::NFT_CT_STATUS, to);
-            any_bit(STATUS_DST_NAT, to);
-        }
-        Match::Established => {
-            load_connection(libc::NFT_CT_STATE, to);
-            any_bit(STATE_ESTABLISHED_OR_RELATED, to);
-        }
+        Match::New => connection_has(libc::NFT_CT_STATE, STATE_NEW, to),
+        Match::Dnatted => connection_has(libc::NFT_CT_STATUS, STATUS_DST_NAT, to),
+        Match::Snatted => connection_has(libc::NFT_CT_STATUS, STATUS_SRC_NAT, to),
+        Match::Established => connection_has(libc::NFT_CT_STATE, STATE_ESTABLISHED_OR_RELATED, to),
         Match::In(set) => {
             load_key(*set, to);
             in_set(&set.name(), to);
@@ -266,7 +259,7 @@ fn load_meta(key: i32, register: u32, to: &mut Message<'_>) {
     });
 }
 
-fn load_connection(key: i32, to: &mut Message<'_>) {
+fn connection_has(key: i32, bits: u32, to: &mut Message<'_>) {
     to.add_expr(&Raw {
         name: c"ct",
         attributes: vec![
@@ -274,6 +267,7 @@ fn load_connection(key: i32, to: &mut Message<'_>) {
             (number(sys::NFTNL_EXPR_CT_DREG), Value::Number(FIRST)),
         ],
     });
+    any_bit(bits, to);
 }
 
 fn and_xor(mask: &[u8; 4], xor: &[u8; 4], to: &mut Message<'_>) {
@@ -315,14 +309,12 @@ fn verdict(code: i32, chain: Option<&str>, to: &mut Message<'_>) {
 fn masquerade(ports: Option<&RangeInclusive<u16>>, to: &mut Message<'_>) {
     // Clear the mark, or a tunnel's outer packet would inherit it and be masqueraded too.
     set_mark(!MASQUERADE_MARK, 0, to);
-    let mut attributes = vec![(number(sys::NFTNL_EXPR_MASQ_FLAGS), Value::Number(FULLY_RANDOM))];
+    let flags = if ports.is_some() { FULLY_RANDOM | PORTS_SPECIFIED } else { FULLY_RANDOM };
+    let mut attributes = vec![(number(sys::NFTNL_EXPR_MASQ_FLAGS), Value::Number(flags))];
     if let Some(ports) = ports {
         load_constants(&ports.start().to_be_bytes(), &ports.end().to_be_bytes(), to);
-        attributes = vec![
-            (number(sys::NFTNL_EXPR_MASQ_FLAGS), Value::Number(FULLY_RANDOM | PORTS_SPECIFIED)),
-            (number(sys::NFTNL_EXPR_MASQ_REG_PROTO_MIN), Value::Number(FIRST)),
-            (number(sys::NFTNL_EXPR_MASQ_REG_PROTO_MAX), Value::Number(SECOND)),
-        ];
+        attributes.push((number(sys::NFTNL_EXPR_MASQ_REG_PROTO_MIN), Value::Number(FIRST)));
+        attributes.push((number(sys::NFTNL_EXPR_MASQ_REG_PROTO_MAX), Value::Number(SECOND)));
     }
     to.add_expr(&Raw { name: c"masq", attributes });
 }

@@ -177,5 +177,12 @@ pub(crate) async fn masquerading_avoids_the_overlay_port() -> Outcome {
         server.send_to(b"reply", source).await?;
         assert_eq!(receive(&client).await?, "reply");
     }
+
+    // The kernel also picks a port by itself when two flows clash. This rule makes the worst choice on demand.
+    let clash = "table ip clash { chain nat { type nat hook postrouting priority 99; udp sport 7000 masquerade to :8472; }; }";
+    cluster.run_nft(&[clash])?;
+    cluster.udp_at("a", 7000)?.send_to(b"translated", (NODE_2, 9000)).await?;
+    cluster.udp_at("node1", overlay::PORT)?.send_to(b"honest", (NODE_2, 9000)).await?;
+    assert_eq!(receive(&server).await?, "honest");
     Ok(())
 }

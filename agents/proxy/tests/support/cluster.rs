@@ -197,7 +197,7 @@ impl Cluster {
         self.run_nft(&["flush", "ruleset"]).map(drop)
     }
 
-    fn run_nft(&self, args: &[&str]) -> Outcome<String> {
+    pub(crate) fn run_nft(&self, args: &[&str]) -> Outcome<String> {
         let ran = self.ns("node1").run(|| std::process::Command::new("nft").args(args).output())??;
         if !ran.status.success() {
             return Err(String::from_utf8_lossy(&ran.stderr).into());
