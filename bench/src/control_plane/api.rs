@@ -42,6 +42,8 @@ pub(super) async fn run(client: &Client, meter: &mut Meter, pods: usize) -> Resu
     };
     meter.measure("patch Pod", CLIENTS, pods / 5, |n| annotate(n, "first")).await?;
 
+    let list_cold = async |_| client.download("/api/v1/pods?labelSelector=app%3Da6", JSON).await;
+    meter.measure("first list by label", 1, 1, list_cold).await?;
     for (workload, query, accept) in [
         ("list, JSON", "", JSON),
         ("list, client prefers protobuf", "", "application/vnd.kubernetes.protobuf,application/json"),
