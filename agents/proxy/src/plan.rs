@@ -99,8 +99,8 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
         leaving.push(masquerade(vec![Match::Dnatted, Match::Source(own), Match::Destination(own)]));
     }
     fragment.hooked("nat-postrouting", Hook::NatPostrouting, leaving);
-    // A flow that got the overlay's port would lose its first datagram to `filter-postrouting`.
-    // The kernel translates a privileged port to another privileged one, which NFS servers require.
+    // UDP flows get source ports above the overlay's, because `filter-postrouting` drops a flow that gets that one.
+    // Source ports below 1024 are left to the kernel, which keeps them below 1024, as NFS servers require.
     let udp = Rule {
         matches: vec![Match::SourcePorts(Protocol::Udp, 1024..=u16::MAX)],
         action: Action::Masquerade(Some(overlay::PORT + 1..=u16::MAX)),
@@ -127,7 +127,7 @@ pub(crate) fn base(context: &NodeContext) -> Fragment {
         // Replies are exempt, since a client may happen to use that port.
         input.push(to_overlay(&[Match::Established], Action::Accept));
         forward.push(to_overlay(&[Match::Established], Action::Accept));
-        // A flow must not get that port by NAT, as after a clash of two flows, or a pod could reply to the overlay.
+        // NAT must not make it a flow's source port, or a pod's reply to that flow could enter the overlay.
         let from_overlay = Match::SourcePorts(Protocol::Udp, overlay::PORT..=overlay::PORT);
         let translated =
             Rule { matches: vec![from_overlay, Match::New, Match::Snatted], action: Action::Drop };
