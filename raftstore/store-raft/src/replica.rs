@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, Raft, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
-use store_api::{ChangeError, Member, MemberId, Operations, StoreHandle, StoreLeaseId, WriteError};
+use store_api::{Member, MemberId, Operations, StoreHandle, StoreLeaseId, WriteError};
 use store_election::{Timer, Voter};
 use store_env::{Env, PeerNet};
 use store_mvcc::{History, MemoryHistory};
@@ -16,7 +16,6 @@ use crate::components::{Components, FailureCounters};
 use crate::config::ReplicaConfig;
 use crate::election::Election;
 use crate::encoding::raft_values::{VoteWire, founding_membership, vote_from_stored};
-use crate::encoding::rpc::MembershipCall;
 use crate::error::{StartError, TransferError};
 use crate::leadership::clones::{CloneDetector, Standing};
 use crate::leadership::monitor::{self, MembershipSender};
@@ -167,21 +166,6 @@ impl<E: Env> Replica<E> {
         self.components.state.storage.log.close().await;
     }
 
-    /// Adds a non-voting member and returns once the change is committed.
-    pub async fn add_learner(&self, member: Member, timeout: Duration) -> Result<(), ChangeError> {
-        self.components.changer.change_membership(MembershipCall::AddLearner(member), timeout).await
-    }
-
-    /// Promotes a learner to voter.
-    pub async fn promote(&self, id: MemberId, timeout: Duration) -> Result<(), ChangeError> {
-        self.components.changer.change_membership(MembershipCall::Promote(id), timeout).await
-    }
-
-    /// Removes a member. If it is the leader, leadership is transferred first.
-    pub async fn remove(&self, id: MemberId, timeout: Duration) -> Result<(), ChangeError> {
-        self.components.changer.change_membership(MembershipCall::Remove(id), timeout).await
-    }
-
     /// Gives up the leader lease and transfers leadership to `to`. This member must be the leader.
     pub async fn transfer_leader(&self, to: MemberId) -> Result<(), TransferError> {
         transfer::transfer_and_wait(&self.components.leadership, to).await
@@ -214,7 +198,7 @@ fn assemble<E: Env>(
     let components = Components {
         state: state.clone(),
         forwarded: context.forwarded.clone(),
-        changer: Arc::new(MembershipChanger::new(leadership.clone())),
+        changer: Arc::new(MembershipChanger::new(leadership.clone(), confirmer.clone())),
         leases: LeaseKeeper {
             state: state.clone(),
             leadership: leadership.clone(),

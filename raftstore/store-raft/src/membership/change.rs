@@ -16,11 +16,12 @@ use store_probes::Probe;
 use crate::deadline::{Deadline, RETRY_DELAY};
 use crate::encoding::raft_types::{CommittedLeaderId, Config, Peer, RaftLogId};
 use crate::encoding::raft_values::log_index;
-use crate::encoding::rpc::{self, MembershipCall, MembershipReply};
+use crate::encoding::rpc::{self, MembershipCall, MembershipReply, ReadIndexReply};
 use crate::leadership::status::{Leadership, UNREACHABLE_AFTER};
 use crate::leadership::transfer;
 use crate::membership::feature_negotiation;
 use crate::membership::quorum::{self, Rejection};
+use crate::read::confirmation::Confirmer;
 use crate::state::ReplicaState;
 
 /// Interval between two attempts to complete the membership, and the timeout of each.
@@ -30,14 +31,15 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct MembershipChanger<E: Env> {
     state: Arc<ReplicaState<E>>,
     leadership: Arc<Leadership<E>>,
+    confirmer: Arc<Confirmer<E>>,
     /// Held for the duration of a change, so that this member makes one at a time.
     changing: tokio::sync::Mutex<()>,
 }
 
 impl<E: Env> MembershipChanger<E> {
-    pub(crate) fn new(leadership: Arc<Leadership<E>>) -> Self {
+    pub(crate) fn new(leadership: Arc<Leadership<E>>, confirmer: Arc<Confirmer<E>>) -> Self {
         let state = leadership.state.clone();
-        MembershipChanger { state, leadership, changing: tokio::sync::Mutex::new(()) }
+        MembershipChanger { state, leadership, confirmer, changing: tokio::sync::Mutex::new(()) }
     }
 
     /// Requests a membership change from the leader, retrying until `timeout`.
@@ -174,6 +176,7 @@ impl<E: Env> MembershipChanger<E> {
             return MembershipReply::NotLeader;
         }
         let latest = self.state.membership();
+        let confirmed = |reply| self.confirm(reply, *latest.log_id());
         let incarnation = latest.get_node(&call.member().0).and_then(|peer| peer.incarnation);
         let is_known = latest.nodes().any(|(id, _)| *id == call.member().0);
         let voters: BTreeSet<MemberId> = latest.voter_ids().map(MemberId).collect();
@@ -181,7 +184,7 @@ impl<E: Env> MembershipChanger<E> {
             MembershipCall::AddLearner(member) | MembershipCall::Update(member) => {
                 let mut others = latest.nodes().filter(|(id, _)| **id != member.id.0);
                 if others.any(|(_, peer)| peer.member.shares_address(member)) {
-                    return MembershipReply::AddressTaken(member.peer_address.clone());
+                    return confirmed(MembershipReply::AddressTaken(member.peer_address.clone())).await;
                 }
                 if matches!(call, MembershipCall::AddLearner(_)) {
                     if let Some(reason) = feature_negotiation::check_new_member(&self.state, member).await {
@@ -195,19 +198,19 @@ impl<E: Env> MembershipChanger<E> {
                     return to_reply::<E>(added.map(drop), false);
                 }
                 if !is_known {
-                    return MembershipReply::MemberNotFound;
+                    return confirmed(MembershipReply::MemberNotFound).await;
                 }
                 if latest.nodes().any(|(_, recorded)| recorded.member == *member) {
-                    return MembershipReply::Done;
+                    return confirmed(MembershipReply::Done).await;
                 }
                 ChangeMembers::SetNodes([(member.id.0, Peer { member: member.clone(), incarnation })].into())
             }
             MembershipCall::Promote(_) | MembershipCall::Remove(_) if !is_known => {
-                return MembershipReply::MemberNotFound;
+                return confirmed(MembershipReply::MemberNotFound).await;
             }
             MembershipCall::Promote(id) => {
                 if voters.contains(id) {
-                    return MembershipReply::NotLearner;
+                    return confirmed(MembershipReply::NotLearner).await;
                 }
                 if incarnation.is_none() || !self.is_caught_up(*id) {
                     return MembershipReply::NotReady;
@@ -239,6 +242,15 @@ impl<E: Env> MembershipChanger<E> {
         let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id: *latest.log_id() }];
         let changed = self.state.raft.change_membership_if(change, retain, unchanged).await;
         to_reply::<E>(changed.map(drop), self.state.membership().log_id() != latest.log_id())
+    }
+
+    /// Returns `reply`, which was read from the membership at `log_id`, if a quorum confirms that it is current.
+    /// A deposed leader would otherwise report a newer member as not found, which callers take for a removal.
+    async fn confirm(&self, reply: MembershipReply, log_id: Option<RaftLogId>) -> MembershipReply {
+        match self.confirmer.read_index().await {
+            ReadIndexReply::At(_) if *self.state.membership().log_id() == log_id => reply,
+            _ => MembershipReply::NotLeader,
+        }
     }
 
     /// Returns the rejection if changing the voters to `after` would lose quorum.

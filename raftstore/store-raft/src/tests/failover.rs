@@ -158,13 +158,13 @@ async fn a_member_is_added_promoted_and_removed() {
     put(&cluster.handle(1), "k", "v").await.expect("write");
     cluster.run(4).await;
     let follower = cluster.follower().await;
-    cluster.replica(follower).add_learner(member(4), WAIT).await.expect("added");
+    cluster.replica(follower).operations().add_learner(member(4), WAIT).await.expect("added");
     assert_eq!(get(&cluster.handle(4), "k").await.as_deref(), Some("v"));
     // The leader may learn that the learner has caught up slightly after the learner serves reads.
-    retry_change(async || cluster.replica(follower).promote(MemberId(4), WAIT).await).await;
+    retry_change(async || cluster.replica(follower).operations().promote(MemberId(4), WAIT).await).await;
     let removed = cluster.follower().await;
     let other = cluster.ids().into_iter().find(|id| *id != removed).expect("another");
-    retry_change(async || cluster.replica(other).remove(MemberId(removed), WAIT).await).await;
+    retry_change(async || cluster.replica(other).operations().remove(MemberId(removed), WAIT).await).await;
     // The leader sees the change first.
     let three = |cluster: &Cluster| {
         let members = cluster.handle(other).status().members;

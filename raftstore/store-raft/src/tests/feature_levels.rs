@@ -84,7 +84,7 @@ async fn rolling_upgrade_allows_downgrade_until_all_members_upgrade() {
     cluster.set_level(ENVELOPE_LEVEL);
     cluster.run(4).await;
     let through = cluster.holder().await;
-    let rejection = cluster.replica(through).add_learner(member(4), WAIT).await;
+    let rejection = cluster.replica(through).operations().add_learner(member(4), WAIT).await;
     assert!(
         matches!(&rejection, Err(ChangeError::Rejected(reason)) if reason.contains("newer release")),
         "{rejection:?}"

@@ -8,6 +8,7 @@ use store_env::{Disk, DiskFile, Env, OpenMode};
 use super::Cluster;
 use super::cluster::{WAIT, get, member, put, retry_change};
 use crate::encoding::raft_values::log_index;
+use crate::encoding::rpc::{MembershipCall, MembershipReply};
 use crate::error::StartError;
 use crate::replica::Replica;
 
@@ -16,7 +17,7 @@ impl Cluster {
     async fn grow(&mut self, id: u64) {
         self.run(id).await;
         let through = self.holder().await;
-        self.replica(through).add_learner(member(id), WAIT).await.expect("added");
+        self.replica(through).operations().add_learner(member(id), WAIT).await.expect("added");
         get(&self.handle(id), "k").await;
         self.promote(id).await;
     }
@@ -24,11 +25,11 @@ impl Cluster {
     /// Promotes a learner once it has caught up.
     async fn promote(&self, id: u64) {
         let through = self.follower().await;
-        retry_change(async || self.replica(through).promote(MemberId(id), WAIT).await).await;
+        retry_change(async || self.replica(through).operations().promote(MemberId(id), WAIT).await).await;
     }
 
     async fn remove(&self, through: u64, id: u64) -> Result<(), ChangeError> {
-        self.replica(through).remove(MemberId(id), WAIT).await
+        self.replica(through).operations().remove(MemberId(id), WAIT).await
     }
 
     /// Waits until member `queried` reports `count` members.
@@ -83,13 +84,16 @@ async fn rejects_changes_that_lose_quorum_and_replaces_failed_member() {
     let unknown = cluster.remove(one, 9).await;
     assert_eq!(unknown, Err(ChangeError::MemberNotFound(MemberId(9))));
     assert_eq!(
-        cluster.replica(one).promote(MemberId(other), WAIT).await,
+        cluster.replica(one).operations().promote(MemberId(other), WAIT).await,
         Err(ChangeError::NotLearner(MemberId(other)))
     );
     retry_change(async || cluster.remove(one, dead).await).await;
     // Both remaining members are now needed for a quorum.
-    let rejection =
-        cluster.replica(other).add_learner(store_api::Member { id: MemberId(7), ..member(one) }, WAIT).await;
+    let rejection = cluster
+        .replica(other)
+        .operations()
+        .add_learner(store_api::Member { id: MemberId(7), ..member(one) }, WAIT)
+        .await;
     assert!(matches!(rejection, Err(ChangeError::AddressTaken(_))), "{rejection:?}");
     cluster.grow(4).await;
     cluster.voters(one, 3).await;
@@ -101,7 +105,7 @@ async fn rejects_changes_that_lose_quorum_and_replaces_failed_member() {
 async fn unreachable_learner_is_not_promoted() {
     let mut cluster = Cluster::start(1).await;
     cluster.run(2).await;
-    cluster.replica(1).add_learner(member(2), WAIT).await.expect("added");
+    cluster.replica(1).operations().add_learner(member(2), WAIT).await.expect("added");
     let is_named =
         |cluster: &Cluster| cluster.replica(1).components.state.membership().get_node(&2)?.incarnation;
     cluster.eventually("the learner's incarnation is named", is_named).await;
@@ -116,7 +120,7 @@ async fn unreachable_learner_is_not_promoted() {
     };
     cluster.eventually("the leader knows that the learner has caught up", caught_up).await;
     cluster.kill(2).await;
-    let rejection = cluster.replica(1).promote(MemberId(2), WAIT).await;
+    let rejection = cluster.replica(1).operations().promote(MemberId(2), WAIT).await;
     assert!(matches!(rejection, Err(ChangeError::QuorumLost(_))), "{rejection:?}");
     put(&cluster.handle(1), "k", "v").await.expect("the single voter accepts writes");
 }
@@ -144,4 +148,31 @@ async fn corrupt_member_rejoins_under_a_new_id() {
     assert_eq!(get(&cluster.handle(6), "k").await.as_deref(), Some("49"));
     cluster.voters(through, 3).await;
     cluster.converge().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deposed_leader_does_not_answer_from_its_stale_membership() {
+    let mut cluster = Cluster::start(3).await;
+    put(&cluster.handle(1), "k", "v").await.expect("write");
+    let deposed = cluster.holder().await;
+    cluster.cut(deposed, true);
+    let successor = |cluster: &Cluster| cluster.holder_now().filter(|id| *id != deposed);
+    let leader = cluster.eventually("another member holds the lease", successor).await;
+    cluster.run(4).await;
+    cluster.replica(leader).operations().add_learner(member(4), WAIT).await.expect("added");
+
+    // None of these appends an entry on the deposed leader, so no failed commit would expose it.
+    for call in [
+        MembershipCall::Remove(MemberId(4)),
+        MembershipCall::Update(member(4)),
+        MembershipCall::Update(member(leader)),
+        MembershipCall::Promote(MemberId(leader)),
+        MembershipCall::AddLearner(store_api::Member { id: MemberId(7), ..member(leader) }),
+    ] {
+        let reply = cluster.replica(deposed).components.changer.spawn_change(call.clone()).await;
+        assert!(matches!(reply, MembershipReply::NotLeader), "{call:?}: {reply:?}");
+    }
+    // The majority still gets its answers.
+    retry_change(async || cluster.remove(leader, 4).await).await;
+    assert_eq!(cluster.remove(leader, 4).await, Err(ChangeError::MemberNotFound(MemberId(4))));
 }

@@ -60,7 +60,8 @@ async fn removed_member_can_change_nothing() {
     let removed = cluster.follower().await;
     cluster.kill(removed).await;
     let remaining = cluster.ids();
-    retry_change(async || cluster.replica(remaining[0]).remove(MemberId(removed), WAIT).await).await;
+    retry_change(async || cluster.replica(remaining[0]).operations().remove(MemberId(removed), WAIT).await)
+        .await;
     cluster.converge().await;
     let net = cluster.net(removed);
     for id in remaining {
