@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, Raft, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
-use store_api::{Member, MemberId, Operations, StoreHandle, StoreLeaseId, WriteError};
+use store_api::{Member, MemberId, Operations, StoreHandle};
 use store_election::{Timer, Voter};
 use store_env::{Env, PeerNet};
 use store_mvcc::{History, MemoryHistory};
@@ -169,12 +169,6 @@ impl<E: Env> Replica<E> {
     /// Gives up the leader lease and transfers leadership to `to`. This member must be the leader.
     pub async fn transfer_leader(&self, to: MemberId) -> Result<(), TransferError> {
         transfer::transfer_and_wait(&self.components.leadership, to).await
-    }
-
-    /// Renews a store lease and returns its TTL in seconds. The request goes to the leader lease holder, the
-    /// only member that can guarantee the renewal.
-    pub async fn keep_alive(&self, id: StoreLeaseId, timeout: Duration) -> Result<u64, WriteError> {
-        self.components.leases.keep_alive(id, timeout).await
     }
 }
 

@@ -31,9 +31,10 @@ impl RemoteCluster {
         &self.info.members
     }
 
-    /// Removes a member, which may be the leader.
-    pub async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
-        grpc::remove_member(self.auth.clone(), &self.info, id).await.map_err(Error::MembershipChange)
+    /// Removes a member, which may be the leader or already gone. Returns the cluster as its leader then sees it.
+    pub async fn remove_member(&self, id: MemberId) -> Result<RemoteCluster, Error> {
+        let removed = grpc::remove_member(self.auth.clone(), &self.info, id).await;
+        Ok(RemoteCluster { auth: self.auth.clone(), info: removed.map_err(Error::MembershipChange)? })
     }
 }
 

@@ -305,6 +305,9 @@ async fn wiped_provisioned_member_rejoins_under_a_new_id() -> Result {
     assert_eq!(restarted.member().id, id);
     let remote = RemoteCluster::connect(issue(ANONYMOUS)?, &[members[2].peer_address.clone()]).await?;
     assert_eq!(remote.members().len(), 3);
+    // A caller that removes the old ID learns that the member is still there.
+    let current = remote.remove_member(members[2].id).await?;
+    assert!(current.members().iter().any(|member| member.id == id));
     stores.push(restarted);
     shutdown_all(stores).await;
     Ok(())

@@ -301,8 +301,9 @@ fn store_lease_is_renewed_although_its_leader_has_frozen() {
         assert!(cluster.propose(follower, Command::LeaseGrant { id, ttl_seconds: 2 }).await);
         cluster.world.pause(leader);
         let replica = cluster.runs[&follower].replica.clone().expect("the member has started");
-        let renewal =
-            cluster.world.start(follower, move |_| async move { replica.keep_alive(id, 7 * WAIT).await });
+        let renewal = cluster
+            .world
+            .start(follower, move |_| async move { replica.operations().keep_alive(id, 7 * WAIT).await });
         assert_eq!(renewal.await.ok(), Some(Ok(2)));
     });
 }

@@ -91,7 +91,13 @@ pub fn remove<'a>(name: &'a str, dir: &'a Path) -> LocalBoxFuture<'a, Result<()>
         let found = cluster.members().iter().find(|member| member.name == name);
         let member = found.with_context(|| format!("master {name} not found"))?;
         ensure!(cluster.members().len() > 1, "cannot remove {name}: it is the only master");
-        cluster.remove_member(member.id).await.with_context(|| format!("failed to remove {name}"))
+        let failed = || format!("failed to remove {name}");
+        let current = cluster.remove_member(member.id).await.with_context(failed)?;
+        // The ID can come from a stale master, which has missed that `name` lost its data and rejoined.
+        if let Some(rejoined) = current.members().iter().find(|member| member.name == name) {
+            current.remove_member(rejoined.id).await.with_context(failed)?;
+        }
+        Ok(())
     })
 }
 

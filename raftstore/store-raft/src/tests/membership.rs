@@ -161,6 +161,7 @@ async fn deposed_leader_does_not_answer_from_its_stale_membership() {
     cluster.run(4).await;
     cluster.replica(leader).operations().add_learner(member(4), WAIT).await.expect("added");
 
+    assert!(cluster.replica(deposed).components.state.is_leader());
     // None of these appends an entry on the deposed leader, so no failed commit would expose it.
     for call in [
         MembershipCall::Remove(MemberId(4)),

@@ -119,18 +119,18 @@ async fn a_store_lease_expires_unless_it_is_kept_alive() {
     }
     let end = tokio::time::Instant::now() + Duration::from_secs(5);
     while tokio::time::Instant::now() < end {
-        assert_eq!(replica.keep_alive(kept, WAIT).await, Ok(4));
+        assert_eq!(replica.operations().keep_alive(kept, WAIT).await, Ok(4));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A leader change resets every store lease to its full TTL.
     let expired = async {
         while replica.components.leases.lease_ttl(left, WAIT).await.is_ok() {
-            assert_eq!(replica.keep_alive(kept, WAIT).await, Ok(4));
+            assert_eq!(replica.operations().keep_alive(kept, WAIT).await, Ok(4));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     tokio::time::timeout(WAIT, expired).await.expect("it expires");
-    assert_eq!(replica.keep_alive(left, WAIT).await, Err(WriteError::LeaseNotFound(left)));
+    assert_eq!(replica.operations().keep_alive(left, WAIT).await, Err(WriteError::LeaseNotFound(left)));
     let revoke = Command::LeaseRevoke { id: kept };
     let revoked = store.propose(revoke, WriteContext::default(), WAIT).await;
     assert!(matches!(revoked, Ok(CommandOutcome::Lease(_))), "{revoked:?}");
@@ -162,7 +162,7 @@ async fn lease_granted_through_a_follower_is_immediately_renewable() {
     for lease in (1..=200).map(StoreLeaseId) {
         let grant = Command::LeaseGrant { id: lease, ttl_seconds: 60 };
         store.propose(grant, WriteContext::default(), WAIT).await.expect("a grant");
-        assert_eq!(replica.keep_alive(lease, WAIT).await, Ok(60));
+        assert_eq!(replica.operations().keep_alive(lease, WAIT).await, Ok(60));
         assert!(replica.components.leases.lease_ttl(lease, WAIT).await.is_ok());
     }
 }

@@ -84,30 +84,31 @@ pub async fn add_learner(
     Ok(())
 }
 
-/// Removes a member, which may be the leader. `auth` and `cluster` are the argument and result of
-/// [`fetch_cluster_info`].
+/// Removes a member, which may be the leader, and returns the leader's membership afterwards. `auth` and `cluster` are
+/// the argument and result of [`fetch_cluster_info`].
 pub async fn remove_member(
     auth: PeerAuth,
     cluster: &ClusterInfo,
     member: MemberId,
-) -> Result<(), AdminError> {
-    let net = TonicNet::in_cluster(cluster.cluster_id.clone(), ANONYMOUS, auth);
+) -> Result<ClusterInfo, AdminError> {
+    let net = TonicNet::in_cluster(cluster.cluster_id.clone(), ANONYMOUS, auth.clone());
     let members: Vec<&Member> = cluster.members.iter().collect();
-    change(&net, &members, &MembershipCall::Remove(member)).await
+    let leader = change(&net, &members, &MembershipCall::Remove(member)).await?;
+    fetch_cluster_info(auth, &leader).await
 }
 
-/// Sends a membership change to each member in turn until the leader has applied it.
-async fn change(net: &TonicNet, members: &[&Member], call: &MembershipCall) -> Result<(), AdminError> {
+/// Sends a membership change to each member in turn until the leader has applied it. Returns the leader's address.
+async fn change(net: &TonicNet, members: &[&Member], call: &MembershipCall) -> Result<String, AdminError> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     let mut last_error = "no leader".to_owned();
     loop {
         for member in members {
             let called = net.call(member, PeerMethod::Membership, rpc::encode(call), REQUEST_TIMEOUT).await;
             match called.and_then(|bytes| rpc::decode_reply(&bytes)) {
-                Ok(MembershipReply::Done) => return Ok(()),
+                Ok(MembershipReply::Done) => return Ok(member.peer_address.clone()),
                 // An earlier attempt succeeded.
                 Ok(MembershipReply::MemberNotFound) if matches!(call, MembershipCall::Remove(_)) => {
-                    return Ok(());
+                    return Ok(member.peer_address.clone());
                 }
                 Ok(MembershipReply::NotLeader) => {}
                 Ok(MembershipReply::QuorumLost(reason) | MembershipReply::Failed(reason)) => {
