@@ -166,12 +166,13 @@ async fn deposed_leader_does_not_answer_from_its_stale_membership() {
     for call in [
         MembershipCall::Remove(MemberId(4)),
         MembershipCall::Update(member(4)),
-        MembershipCall::Update(member(leader)),
+        MembershipCall::Update(store_api::Member { client_url: String::new(), ..member(leader) }),
         MembershipCall::Promote(MemberId(leader)),
         MembershipCall::AddLearner(store_api::Member { id: MemberId(7), ..member(leader) }),
     ] {
-        let reply = cluster.replica(deposed).components.changer.spawn_change(call.clone()).await;
-        assert!(matches!(reply, MembershipReply::NotLeader), "{call:?}: {reply:?}");
+        let change = cluster.replica(deposed).components.changer.spawn_change(call.clone());
+        let reply = tokio::time::timeout(WAIT, change).await;
+        assert!(matches!(reply, Ok(MembershipReply::NotLeader)), "{call:?}: {reply:?}");
     }
     // The majority still gets its answers.
     retry_change(async || cluster.remove(leader, 4).await).await;
