@@ -129,8 +129,8 @@ impl Site {
     }
 
     /// Runs `scenario`, and adds the end of the log to its error.
-    fn run(mut self, scenario: fn(&mut Site) -> Result<()>) -> Result<()> {
-        scenario(&mut self).with_context(|| {
+    fn run(&mut self, scenario: fn(&mut Site) -> Result<()>) -> Result<()> {
+        scenario(self).with_context(|| {
             let log = fs::read_to_string(self.path("log")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             lines[lines.len().saturating_sub(25)..].join("\n")
@@ -291,7 +291,7 @@ fn graceful_shutdown_moves_pods(site: &mut Site, kubectl: &Kubectl) -> Result<()
 
 /// An installed crun becomes a runtime handler by itself.
 fn crun() -> Result<()> {
-    let (site, dir) = (Site::new()?, programs::install("crun", &[])?);
+    let (mut site, dir) = (Site::new()?, programs::install("crun", &[])?);
     // crun refuses a hybrid of cgroup v1 and v2. Only this group's sandbox loses the mount, which is absent elsewhere.
     let hybrid = "/sys/fs/cgroup/unified";
     let is_hidden = Command::new("mount").args(["-t", "tmpfs", "none", hybrid]).output()?.status.success();
@@ -306,6 +306,8 @@ fn crun() -> Result<()> {
         ensure!(kubectl.ok(&["exec", "p", "--", "echo", "inside"])? == "inside\n");
         kubectl.ok(&["delete", "pod", "p", "--timeout=60s"]).map(drop)
     });
+    // crun has written ordinary `cgroup.procs` files to the tmpfs. They must be gone before `site` is torn down,
+    // or the worker would take its cgroups to be in use.
     ensure!(!is_hidden || Command::new("umount").arg(hybrid).status()?.success());
     outcome
 }
