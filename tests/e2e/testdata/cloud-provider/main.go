@@ -62,7 +62,7 @@ func main() {
 	factory := informers.NewSharedInformerFactory(client, 0)
 	nodes, registry := factory.Core().V1().Nodes(), metrics.NewControllerManagerMetrics("files")
 	initializer := must(node.NewCloudNodeController(nodes, client, provider, time.Hour, 1, 1))
-	lifecycle := must(nodelifecycle.NewCloudNodeLifecycleController(nodes, client, provider, time.Second))
+	lifecycle := must(nodelifecycle.NewCloudNodeLifecycleController(nodes, client, provider, time.Second, 1))
 	factory.Start(ctx.Done())
 	go initializer.RunWithContext(ctx, registry)
 	lifecycle.Run(ctx, registry)
