@@ -46,8 +46,8 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	}
 	require.Eventually(t, serves, time.Minute, 20*time.Millisecond)
 	// Some tests count the requests that the storage layer sends.
-	client.KV = storagetesting.NewKVRecorder(client.KV)
-	client.Kubernetes = storagetesting.NewKubernetesRecorder(client.Kubernetes)
+	lists := storagetesting.NewKubernetesRecorder(client.Kubernetes)
+	client.KV, client.Kubernetes = storagetesting.NewKVRecorder(client.KV, lists), lists
 	return client
 }
 
