@@ -19,6 +19,9 @@ import node
 HERE = pathlib.Path(__file__).parent
 # Upstream completes a status in later syncs, and events are sent in the background.
 SETTLE_SECONDS = 10
+# Until its first housekeeping, which runs every 2 s, upstream's kubelet also sets up the volumes of pods that it has
+# rejected (see `podsSynced` in pod_workers.go). The node can be ready before that.
+STARTUP_SECONDS = 5
 
 
 def has_settled(pod):
@@ -33,6 +36,7 @@ def has_settled(pod):
 
 def observe(site, pods):
     node.wait("nodes that are not ready", site.unready_nodes)
+    time.sleep(STARTUP_SECONDS)
     site.create(pods)
     node.wait("pods that have not settled", lambda: [pod["status"] for pod in site.list("pods") if not has_settled(pod)])
     time.sleep(SETTLE_SECONDS)
