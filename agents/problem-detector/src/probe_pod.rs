@@ -1,7 +1,7 @@
 //! A stand-in for a pod: a network namespace on the pods' bridge, with an address of the node's pod CIDR. Its packets
 //! meet the same routes and rules as those of a pod that no NetworkPolicy selects.
 //!
-//! The namespace has no name. It ends with its process, however that ends, and takes its link with it.
+//! The namespace has no name. It ends with its process and its last connection, and takes its link with it.
 
 use std::fs::File;
 use std::io;

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use futures::StreamExt;
+use problem_detector::probe_pod::Role;
 
 use crate::bridge_owner::{self, Owner};
 use crate::cgroups::hierarchy::Hierarchy;
@@ -143,7 +144,9 @@ fn remove_state(managed: &ManagedContainerd) -> Result<(), KubeletError> {
 
 /// Removes the links and routes of the built-in pod network, even if the configuration has turned it off since.
 async fn remove_links(config: &KubeletConfig) {
-    let mut names = vec![network::overlay::DEVICE];
+    // A connection that is still closing keeps a probe pod's namespace and link after its process has ended.
+    let [server, client, doctor] = [Role::Server, Role::Client, Role::Doctor].map(Role::link);
+    let mut names = vec![network::overlay::DEVICE, &server, &client, &doctor];
     match bridge_owner::find(config).await {
         Ok(Owner::BuiltIn) => names.push(bridge_owner::bridge_name(config)),
         Ok(_) if config.pod_network == PodNetwork::External => return,
