@@ -6,14 +6,16 @@ use apimachinery::{GroupVersionKind, object};
 use ipnet::Ipv4Net;
 use serde_json::{Map, Value, json};
 
-/// The storage versions of Kubernetes 1.29 to 1.36 whose messages are the same as in `v1` of their group.
-const SAME_AS_V1: [&str; 6] = [
+/// The storage versions of Kubernetes 1.29 to 1.37 that encode every field of their group's `v1` in the same way.
+const SAME_AS_V1: [&str; 8] = [
     "admissionregistration.k8s.io/v1beta1",
     "apiregistration.k8s.io/v1beta1",
+    "certificates.k8s.io/v1beta1",
     "flowcontrol.apiserver.k8s.io/v1beta3",
     "networking.k8s.io/v1beta1",
     "resource.k8s.io/v1beta2",
     "storage.k8s.io/v1beta1",
+    "storagemigration.k8s.io/v1beta1",
 ];
 
 /// The reason for which a stored value is not imported.
