@@ -53,7 +53,7 @@ pub(super) async fn describe(session: &Session, page: &mut Page, node: &Value) {
         Err(error) => page.field(0, "Lease", format_args!("Failed to get lease: {error}")),
     }
     let columns = ["Type", "Status", "LastHeartbeatTime", "LastTransitionTime", "Reason", "Message"];
-    page.conditions(node, &columns, " \t");
+    page.conditions(node, &columns, 5);
     page.line(0, "Addresses:");
     for address in items(&status["addresses"]) {
         page.optional(1, text(&address["type"]), &address["address"]);

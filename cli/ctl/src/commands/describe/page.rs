@@ -116,16 +116,25 @@ impl Page {
         self.line(level, joined(names.iter().map(|name| "-".repeat(name.len())), "\t"));
     }
 
-    /// Adds a table of the object's conditions, if it has any. Each column is named after a field.
-    pub(super) fn conditions(&mut self, object: &Value, columns: &[&str], separator: &str) {
+    /// Adds a table of the object's conditions, if it has any. Each column is named after a field. As in kubectl,
+    /// the values of the first `padded` columns end with a space, and a missing time is shown as Go's zero time.
+    pub(super) fn conditions(&mut self, object: &Value, columns: &[&str], padded: usize) {
         let conditions = items(&object["status"]["conditions"]);
         if !conditions.is_empty() {
             self.line(0, "Conditions:");
             self.columns(1, columns);
         }
         for condition in conditions {
-            let values = columns.iter().map(|column| &condition[column[..1].to_lowercase() + &column[1..]]);
-            self.line(1, joined(values.map(|it| time(it).unwrap_or_else(|| text(it).to_owned())), separator));
+            let cells = columns.iter().enumerate().map(|(index, column)| {
+                let value = &condition[column[..1].to_lowercase() + &column[1..]];
+                let cell = if column.ends_with("Time") {
+                    time(value).unwrap_or_else(|| "Mon, 01 Jan 0001 00:00:00 +0000".to_owned())
+                } else {
+                    text(value).to_owned()
+                };
+                if index < padded { cell + " " } else { cell }
+            });
+            self.line(1, joined(cells, "\t"));
         }
     }
 

@@ -14,7 +14,7 @@ pub(super) async fn namespace(session: &Session, page: &mut Page, object: &Value
     let name = text(&object["metadata"]["name"]);
     page.metadata(object);
     page.optional(0, "Status", &object["status"]["phase"]);
-    page.conditions(object, &["Type", "Status", "LastTransitionTime", "Reason", "Message"], "\t");
+    page.conditions(object, &["Type", "Status", "LastTransitionTime", "Reason", "Message"], 0);
     if let Ok(quotas) = session.list("resourcequotas", name, &[]).await {
         page.line(0, if quotas.is_empty() { "\nNo resource quota." } else { "\nResource Quotas" });
         for quota in &quotas {

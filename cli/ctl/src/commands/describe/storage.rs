@@ -95,7 +95,7 @@ pub(super) fn claim(page: &mut Page, object: &Value, pods: &[Value]) {
     };
     page.list(0, "Used By", pods.iter().filter(uses).map(|pod| go_text(&pod["metadata"]["name"])));
     let columns = ["Type", "Status", "LastProbeTime", "LastTransitionTime", "Reason", "Message"];
-    page.conditions(object, &columns, " \t");
+    page.conditions(object, &columns, 5);
 }
 
 pub(super) fn volume(page: &mut Page, object: &Value) {

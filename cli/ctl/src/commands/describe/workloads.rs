@@ -26,19 +26,6 @@ fn pods_and_template(page: &mut Page, object: &Value, pods: &[Value]) {
     pod::template(page, &object["spec"]["template"]);
 }
 
-fn conditions(page: &mut Page, object: &Value) {
-    if object["status"]["conditions"].is_array() {
-        page.line(0, "Conditions:");
-        page.columns(1, &["Type", "Status", "Reason"]);
-    }
-    for it in items(&object["status"]["conditions"]) {
-        page.line(
-            1,
-            format_args!("{} \t{}\t{}", text(&it["type"]), text(&it["status"]), text(&it["reason"])),
-        );
-    }
-}
-
 pub(super) fn deployment(page: &mut Page, object: &Value, replica_sets: &[Value]) {
     let (metadata, spec) = (&object["metadata"], &object["spec"]);
     page.heading(metadata);
@@ -59,7 +46,7 @@ pub(super) fn deployment(page: &mut Page, object: &Value, replica_sets: &[Value]
         page.field(0, "RollingUpdateStrategy", bounds);
     }
     pod::template(page, &spec["template"]);
-    conditions(page, object);
+    page.conditions(object, &["Type", "Status", "Reason"], 1);
     let revision = |it: &Value| it["metadata"]["annotations"][REVISION].clone();
     for (label, is_new) in [("OldReplicaSets", false), ("NewReplicaSet", true)] {
         let summaries =
@@ -79,7 +66,7 @@ pub(super) fn replica_set(page: &mut Page, object: &Value, pods: &[Value]) {
     let replicas = format!("{} current / {} desired", count(object, "replicas"), object["spec"]["replicas"]);
     page.field(0, "Replicas", replicas);
     pods_and_template(page, object, pods);
-    conditions(page, object);
+    page.conditions(object, &["Type", "Status", "Reason"], 1);
 }
 
 pub(super) fn stateful_set(page: &mut Page, object: &Value, pods: &[Value]) {
@@ -216,7 +203,7 @@ pub(super) fn autoscaler(page: &mut Page, object: &Value) {
     }
     let [current, desired] = ["currentReplicas", "desiredReplicas"].map(|field| count(object, field));
     page.field(0, &format!("{kind} pods"), format_args!("{current} current / {desired} desired"));
-    page.conditions(object, &["Type", "Status", "Reason", "Message"], "\t");
+    page.conditions(object, &["Type", "Status", "Reason", "Message"], 0);
 }
 
 fn metric_value(value: &Value) -> String {
