@@ -1,6 +1,6 @@
 //! A worker on a host that has, or gets, another pod network.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
@@ -46,6 +46,22 @@ fn foreign_bridge_is_left_alone(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
+/// Keeps the network namespaces that any process has open from ending, as a connection that is closing does.
+fn hold_network_namespaces() -> Result<Vec<File>> {
+    let mut held = Vec::new();
+    for process in fs::read_dir("/proc")? {
+        // Not every entry is a process, and processes come and go.
+        let Ok(descriptors) = fs::read_dir(process?.path().join("fd")) else { continue };
+        let paths: Vec<_> = descriptors.flatten().map(|descriptor| descriptor.path()).collect();
+        for path in paths {
+            if fs::read_link(&path).is_ok_and(|target| target.to_string_lossy().starts_with("net:")) {
+                held.extend(File::open(path).ok());
+            }
+        }
+    }
+    Ok(held)
+}
+
 /// The operator changes the setting first, and runs the teardown only when the worker asks for it.
 fn built_in_network_is_replaced(site: &mut Site, kubectl: &Kubectl) -> Result<()> {
     let manifest = pod("p", &site.registry.image(), &["sleep", "3600"], &json!({"nodeName": "a"}));
@@ -53,6 +69,8 @@ fn built_in_network_is_replaced(site: &mut Site, kubectl: &Kubectl) -> Result<()
     let delete_pod = || kubectl.ok(&["delete", "pod", "p", "--grace-period=1", "--timeout=120s"]);
     kubectl.apply(&manifest)?;
     wait_for_value(kubectl, &["pod", "p"], READY, "True")?;
+    eventually("the probe pods are attached", TIMEOUT, || ip(site, 0, "link show xebec-probe1"))?;
+    let _namespaces = hold_network_namespaces()?;
     site.stop(0)?;
     let mut settings: Value = serde_json::from_slice(&fs::read(site.path("config.yaml"))?)?;
     settings["disable"] = json!("cni");
@@ -60,7 +78,11 @@ fn built_in_network_is_replaced(site: &mut Site, kubectl: &Kubectl) -> Result<()
     site.spawn_master(&[])?;
     wait_for_log(site, "still has the built-in pod network")?;
     site.tear_down(0)?;
-    ensure!(!ip(site, 0, "link show")?.contains("cni0"), "the teardown has left the bridge");
+    let links = ip(site, 0, "link show")?;
+    ensure!(
+        !links.contains("cni0") && !links.contains("xebec-probe"),
+        "the teardown has left links: {links}"
+    );
 
     site.spawn_master(&[])?;
     wait_for_event(kubectl, "Pod", "NetworkNotReady")?;
