@@ -25,7 +25,9 @@ import (
 	"github.com/cert-manager/cert-manager/pkg/logs"
 	"github.com/cert-manager/cert-manager/pkg/webhook/options"
 	"github.com/spf13/pflag"
+	corev1 "k8s.io/api/core/v1"
 	ctrl "sigs.k8s.io/controller-runtime"
+	"sigs.k8s.io/controller-runtime/pkg/client"
 )
 
 func check(err error) {
@@ -49,7 +51,10 @@ func runWebhook(ctx context.Context) {
 func runInjector(ctx context.Context) {
 	config := ctrl.GetConfigOrDie()
 	config.UserAgent = "cert-manager-cainjector"
-	manager := must(ctrl.NewManager(config, ctrl.Options{}))
+	// The injector watches only the metadata of Secrets, and does not retry a Secret that is not found. A cache of whole
+	// Secrets would have a watch of its own, which can be behind.
+	uncached := &client.CacheOptions{DisableFor: []client.Object{&corev1.Secret{}}}
+	manager := must(ctrl.NewManager(config, ctrl.Options{Client: client.Options{Cache: uncached}}))
 	check(certmanager.AddToScheme(manager.GetScheme()))
 	kinds := map[string]bool{cainjector.MutatingWebhookConfigurationName: true, cainjector.ValidatingWebhookConfigurationName: true}
 	check(cainjector.RegisterAllInjectors(ctx, manager, cainjector.SetupOptions{EnabledReconcilersFor: kinds}))
