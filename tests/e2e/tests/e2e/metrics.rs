@@ -1,5 +1,7 @@
 //! Metrics of every component under upstream's names, and the OpenAPI v2 document as client-go reads it.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use e2e::{Scenario, eventually};
 use serde_json::json;
@@ -10,6 +12,9 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "metrics::components_use_upstream_names", run: components_use_upstream_names },
     Scenario { name: "metrics::openapi_v2_is_read_by_kubectl", run: openapi_v2_is_read_by_kubectl },
 ];
+
+/// The kubelet measures its containers this often, so a new container can be missing from the metrics for as long.
+const STATS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Fails unless each of `series`, a name with the start of its labels, has a sample above zero.
 fn ensure_positive(text: &str, series: &[&str]) -> Result<()> {
@@ -76,7 +81,8 @@ fn components_use_upstream_names() -> Result<()> {
     })?;
 
     let proxy = format!("/api/v1/nodes/{}/proxy", get(&kubectl, &["pod", "runs"], ".spec.nodeName")?);
-    eventually("the worker reports the kubelet, the proxy and its containers", SOON, || {
+    let bound = STATS_INTERVAL + SOON;
+    eventually("the worker reports the kubelet, the proxy and its containers", bound, || {
         ensure_positive(
             &kubectl.ok(&["get", "--raw", &format!("{proxy}/metrics")])?,
             &[
