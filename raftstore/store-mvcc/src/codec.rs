@@ -40,6 +40,11 @@ impl<'a> Decoder<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
+    /// Reads a revision or a version. Those fit in etcd's `int64`, so incrementing one cannot overflow.
+    pub(crate) fn counter(&mut self) -> Option<u64> {
+        self.u64().filter(|counter| i64::try_from(*counter).is_ok())
+    }
+
     pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
@@ -59,7 +64,7 @@ impl<'a> Decoder<'a> {
             value: self.bytes()?,
             create_revision: Revision(self.u64()?),
             mod_revision: Revision(self.u64()?),
-            version: self.u64()?,
+            version: self.counter()?,
             lease: StoreLeaseId(self.u64()?),
         })
     }

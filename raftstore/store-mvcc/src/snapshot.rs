@@ -499,10 +499,10 @@ impl SnapshotReader {
         if format > FORMAT {
             return Err(SnapshotError::Unsupported(format));
         }
-        let mut number = || decoder.u64();
-        let numbers = (|| Some([number()?, number()?, number()?, number()?, number()?]))();
-        let [index, term, revision, compacted, chain] =
-            numbers.ok_or_else(|| self.corrupt(Corruption::Malformed))?;
+        let numbers = [decoder.u64(), decoder.u64(), decoder.counter(), decoder.counter(), decoder.u64()];
+        let [Some(index), Some(term), Some(revision), Some(compacted), Some(chain)] = numbers else {
+            return Err(self.corrupt(Corruption::Malformed));
+        };
         self.revision = Revision(revision);
         self.state.applied = (LogIndex(index), Term(term));
         self.state.compacted = Revision(compacted);
@@ -570,7 +570,7 @@ impl SnapshotReader {
     fn take_settings(&mut self, mut decoder: Decoder<'_>) -> Option<()> {
         while !decoder.is_empty() {
             let name = std::str::from_utf8(decoder.bytes()?).ok()?;
-            let (version, value) = (decoder.u64()?, decoder.bytes()?);
+            let (version, value) = (decoder.counter()?, decoder.bytes()?);
             self.state.set(name, Setting { version, value: Bytes::copy_from_slice(value) });
         }
         Some(())

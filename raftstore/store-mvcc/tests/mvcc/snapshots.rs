@@ -1,8 +1,10 @@
 //! Snapshot tests: round trips, truncation and corruption.
 
+use std::iter::{empty, once};
+
 use bytes::Bytes;
 use futures::executor::block_on;
-use store_api::{Command, Revision, StoreLeaseId};
+use store_api::{Command, KeyValue, LogIndex, Revision, StoreLeaseId, Term};
 use store_mvcc::{Mvcc, SnapshotError, SnapshotReader};
 
 use crate::commands::{apply, delete, put, txn};
@@ -38,6 +40,27 @@ fn read(bytes: &[u8], step: usize) -> Result<(Mvcc, Bytes), SnapshotError> {
         reader.push(piece)?;
     }
     reader.finish()
+}
+
+#[test]
+fn counters_that_could_overflow_are_refused() {
+    let is_accepted = |revision: u64, version: u64| {
+        let kv = KeyValue {
+            key: "k".into(),
+            value: "v".into(),
+            create_revision: Revision(2),
+            mod_revision: Revision(2),
+            version,
+            lease: StoreLeaseId(0),
+        };
+        let mvcc =
+            Mvcc::from_contents(Revision(revision), (LogIndex(1), Term(1)), once(kv), empty(), empty());
+        read(&bytes_of(&mvcc.expect("valid contents")), 100).is_ok()
+    };
+    let largest = i64::MAX.unsigned_abs();
+    assert!(is_accepted(largest, largest));
+    assert!(!is_accepted(3, u64::MAX));
+    assert!(!is_accepted(largest + 1, 1));
 }
 
 #[test]
