@@ -113,7 +113,7 @@ impl MemoryStore {
         let mut compact_at = Instant::now() + RETENTION;
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
-            self.hub.progress();
+            self.hub.tick();
             for lease in self.view().leases() {
                 if granted.entry(lease.id).or_insert_with(Instant::now).elapsed().as_secs()
                     >= lease.ttl_seconds

@@ -45,8 +45,6 @@ pub struct Applied {
 pub struct Effect {
     /// The new revision, if any.
     pub record: Option<RevisionRecord>,
-    /// The new compacted revision, if it advanced.
-    pub compacted: Option<Revision>,
     /// The store lease that was granted or revoked, if any.
     pub lease: Option<LeaseChange>,
 }
@@ -298,7 +296,6 @@ impl Applier<'_> {
             return Err(WriteError::FutureRevision { requested, current });
         }
         self.state.compact(requested);
-        self.effect.compacted = Some(requested);
         Ok(CommandOutcome::Compacted(requested))
     }
 

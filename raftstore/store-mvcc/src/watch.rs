@@ -4,7 +4,8 @@
 //! Watches on the same range form a group, which keeps its latest revisions in a ring buffer. A watch is only
 //! a cursor. It reads from the ring, or, if it is slow or started at an old revision and the ring has moved
 //! past it, from the history that every [`View`] holds. A slow watcher therefore affects no other, and no
-//! queue grows for it, so writers need no backpressure.
+//! queue grows for it, so writers need no backpressure. A compaction leaves the rings alone, so that it
+//! does not end a watch that keeps up. In etcd, the events of such a watch are already in its channel.
 //!
 //! Example: a group's ring holds revisions 7 and 9 and its floor is 5, meaning that it holds all of the
 //! range's events after revision 5. A watch whose cursor is at 6 takes 7 next. One whose cursor is at 3 first
@@ -82,18 +83,20 @@ impl WatchHub {
     /// Dispatches the effects of applied entries, which must be in log order.
     pub fn publish<'a>(&self, effects: impl IntoIterator<Item = &'a Effect>) {
         let mut groups = self.groups.lock();
-        for effect in effects {
-            if let Some(record) = &effect.record {
-                groups.deliver(record);
-            }
-            if let Some(compacted) = effect.compacted {
-                groups.all().for_each(|group| group.prune_below(compacted));
-            }
+        for record in effects.into_iter().filter_map(|effect| effect.record.as_ref()) {
+            groups.deliver(record);
         }
     }
 
+    /// Reports progress, and frees the events that the rings already held at the previous call, since they keep
+    /// superseded values in memory. Call it about once a second.
+    pub fn tick(&self) {
+        self.progress();
+        self.groups.lock().all().for_each(|group| group.ring.lock().expire());
+    }
+
     /// Sends a progress notification to every caught-up watch that has not yet seen the current revision, and
-    /// returns that revision. Call it at most once a second, or on a client's request.
+    /// returns that revision.
     pub fn progress(&self) -> Revision {
         let groups = self.groups.lock();
         groups.all().for_each(|group| group.progress(groups.revision));
@@ -243,20 +246,23 @@ struct Group {
     progressed: Notify,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Ring {
     items: VecDeque<(Revision, Arc<[Event]>)>,
     /// `items` holds every dispatched event of the range after this revision.
     floor: Revision,
     /// The revision that caught-up watches may report as progress.
     progress: Revision,
+    /// The next tick frees the events up to this revision.
+    expiring: Revision,
     stopped: Option<String>,
 }
 
 impl Ring {
-    fn prune_below(&mut self, kept: Revision) {
+    fn expire(&mut self) {
+        let expired = std::mem::replace(&mut self.expiring, self.progress);
         while let Some((revision, _)) = self.items.front()
-            && *revision < kept
+            && *revision <= expired
         {
             self.floor = *revision;
             self.items.pop_front();
@@ -266,11 +272,10 @@ impl Ring {
 
 impl Group {
     fn new(id: u64, range: KeyRange, revision: Revision) -> Group {
-        let ring = Ring { items: VecDeque::new(), floor: revision, progress: Revision(0), stopped: None };
         Group {
             id,
             range,
-            ring: Mutex::new(ring),
+            ring: Mutex::new(Ring { floor: revision, ..Ring::default() }),
             quiet_blocks: Mutex::default(),
             changed: Notify::new(),
             progressed: Notify::new(),
@@ -296,16 +301,8 @@ impl Group {
         }
     }
 
-    fn prune_below(&self, compacted: Revision) {
-        self.ring.lock().prune_below(compacted);
-    }
-
     fn progress(&self, revision: Revision) {
-        let mut ring = self.ring.lock();
-        let previous = std::mem::replace(&mut ring.progress, revision);
-        // Watches that keep up have taken these, and the ring would keep superseded values in memory.
-        ring.prune_below(previous.next());
-        drop(ring);
+        let previous = std::mem::replace(&mut self.ring.lock().progress, revision);
         if previous != revision {
             self.progressed.notify_waiters();
         }

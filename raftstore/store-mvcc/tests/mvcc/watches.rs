@@ -86,8 +86,8 @@ fn watches_share_their_scans_of_history_and_miss_no_event() {
         }
     }
     // Empties the ring.
-    store.hub.progress();
-    store.hub.progress();
+    store.hub.tick();
+    store.hub.tick();
     let from_the_start = || store.watch(KeyRange::prefix("a/"), Some(2));
     assert!(from_the_start().next().now_or_never().is_none(), "the first scan has to yield");
     for _ in 0..2 {
@@ -176,6 +176,19 @@ fn slow_watch_catches_up_without_loss() {
 }
 
 #[test]
+fn watch_that_keeps_up_survives_compactions_and_progress_requests() {
+    let mut store = Fixture::new();
+    let mut watch = store.watch(KeyRange::key("k"), None);
+    for revision in 2..=5 {
+        store.put("k");
+        store.compact(revision);
+        store.hub.progress();
+    }
+    store.hub.tick();
+    check_revisions(&mut watch, &[2, 3, 4, 5]);
+}
+
+#[test]
 fn compaction_cancels_only_lagging_watches() {
     let mut store = Fixture::new();
     store.put("quiet");
@@ -186,6 +199,8 @@ fn compaction_cancels_only_lagging_watches() {
         store.put("k");
     }
     store.compact(8);
+    store.hub.tick();
+    store.hub.tick();
     let rejected = WatchError::Compacted { requested: Revision(3), compacted: Revision(8) };
     assert_eq!(poll(&mut behind), Some(Err(rejected.clone())));
     check_revisions(&mut at_edge, &[8, 9, 10, 11, 12]);
@@ -220,9 +235,9 @@ fn idle_ring_releases_its_events() {
     let [mut prompt, mut slow] = [(); 2].map(|()| store.watch(KeyRange::key("k"), None));
     store.put("k");
     let Some(Ok(WatchItem::Events { events, .. })) = poll(&mut prompt) else { panic!("no event") };
-    store.hub.progress();
+    store.hub.tick();
     assert_eq!(std::sync::Arc::strong_count(&events), 2);
-    store.hub.progress();
+    store.hub.tick();
     assert_eq!(std::sync::Arc::strong_count(&events), 1);
     check_revisions(&mut slow, &[2]);
 }

@@ -30,7 +30,7 @@ pub(crate) async fn run<E: Env>(leadership: &Leadership<E>, proposer: &Proposer<
         if state.sleep_or_stop(INTERVAL).await.is_break() {
             return;
         }
-        storage.hub.progress();
+        storage.hub.tick();
         snapshot_if_due(leadership, &mut last_snapshot).await;
         disks.check_free_space().await;
 
