@@ -219,7 +219,8 @@ impl Client {
         self.operations.remove(id, self.timeout).await
     }
 
-    /// Transfers leadership to another voter. This member must be the leader.
+    /// Offers leadership to another voter, and waits for the election. This member must be the leader. A third member
+    /// may win, for example if `to` is down; [`Self::status`] names the new leader.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), ChangeError> {
         self.operations.transfer_leader(to).await
     }
