@@ -30,6 +30,7 @@ const KNOWN: &[(&str, &[&str])] = &[
         &[
             "\"run\" \"type conversion error",
             ".orValue((uint((-",
+            ".or((optional.ofNonZeroValue(string((b",
             "invalid qualifier",
             "arguments supplied to string.format",
         ],

@@ -44,9 +44,10 @@ pub(crate) fn call(name: &str, args: &[Operand]) -> u64 {
             scan(text.size().saturating_add(1)).saturating_mul(pattern.size().div_ceil(4))
         }
         ("validate", [_, text]) => scan(text.size()).saturating_mul(32),
-        ("isSorted" | "sum" | "min" | "max" | "indexOf" | "lastIndexOf", [List(length, text), ..]) => {
-            length.saturating_mul(scan(*text) + 1)
-        }
+        (
+            "isSorted" | "sum" | "min" | "max" | "indexOf" | "lastIndexOf" | "includes",
+            [List(length, text), ..],
+        ) => length.saturating_mul(scan(*text) + 1),
         ("join", [List(length, text), rest @ ..]) => {
             scan(length.saturating_mul(text.saturating_add(rest.first().map_or(0, |it| it.size()))))
         }

@@ -8,6 +8,8 @@ pub(crate) enum Token {
     /// The magnitude of an integer. Its valid range depends on the sign before it.
     Int(u64),
     Ident(String),
+    /// A field name in backticks, which can contain characters that an identifier cannot.
+    QuotedField(String),
     Symbol(&'static str),
     End,
 }
@@ -74,6 +76,10 @@ impl Lexer<'_> {
         let first = self.peek(0);
         if first.is_ascii_digit() || (first == '.' && self.peek(1).is_ascii_digit()) {
             return self.number();
+        }
+        if self.eat("`") {
+            let name = self.take_while(|c| c.is_ascii_alphanumeric() || "_.-/ ".contains(c));
+            return (self.eat("`") && !name.is_empty()).then_some(Token::QuotedField(name));
         }
         let word = self.take_while(|c| c.is_ascii_alphanumeric() || c == '_');
         let prefix = word.to_ascii_lowercase();

@@ -107,7 +107,7 @@ impl Parser {
         let found = match self.peek() {
             Token::End => "<EOF>",
             Token::Symbol(symbol) => symbol,
-            Token::Ident(name) => name.as_str(),
+            Token::Ident(name) | Token::QuotedField(name) => name.as_str(),
             Token::Literal(_) | Token::Int(_) => "<literal>",
         };
         issue(self.offset(), format!("Syntax error: mismatched input '{found}' expecting {expected}"))
@@ -115,6 +115,12 @@ impl Parser {
 
     fn identifier(&mut self) -> Parsed<String> {
         let Token::Ident(name) = self.peek().clone() else { return self.unexpected("IDENTIFIER") };
+        self.at += 1;
+        Ok(name)
+    }
+
+    fn field_name(&mut self) -> Parsed<String> {
+        let Token::QuotedField(name) = self.peek().clone() else { return self.identifier() };
         self.at += 1;
         Ok(name)
     }
@@ -188,9 +194,10 @@ impl Parser {
             return self.map(Some(&name));
         }
         let selection = if self.eat("?") { Selection::Optional } else { Selection::Field };
-        let name = self.identifier()?;
+        let can_be_method = selection == Selection::Field && matches!(self.peek(), Token::Ident(_));
+        let name = self.field_name()?;
         let parenthesis = self.offset();
-        if selection == Selection::Field && self.eat("(") {
+        if can_be_method && self.eat("(") {
             let args = self.separated(")", Self::expression)?;
             let is_bind = name == "bind" && matches!(&operand.node, Node::Ident(name) if name == "cel");
             if self.bind_macro && is_bind && args.len() == 3 {
@@ -258,7 +265,7 @@ impl Parser {
             let optional = parser.eat("?");
             let key = match type_name {
                 Some(_) => {
-                    build(parser.offset(), Node::Literal(Literal::String(parser.identifier()?.into())))?
+                    build(parser.offset(), Node::Literal(Literal::String(parser.field_name()?.into())))?
                 }
                 None => parser.expression()?,
             };

@@ -55,6 +55,8 @@ fn operators_macros_and_libraries_evaluate() {
         string(1e6) == '1e+06' && string(0.0001) == '0.0001' && '%s'.format([[0.5, b'a']]) == '[0.500000, b"a"]'
         [1, 2].isSorted() && [1, 2].sum() == 3 && [2, 1].min() == 1 && [1, 2, 1].lastIndexOf(1) == 2
         [2, 1, 2].distinct().sort() == [1, 2] && [[1], [2]].flatten() == [1, 2] && lists.range(3).sortBy(x, -x) == [2, 1, 0]
+        [1, 2].includes(2) && ![1].includes('1') && 'a'.includes('a') && !'ab'.includes('a')
+        {'a/b': 1}.`a/b` == 1 && !has({'a': 1}.`b.c`) && {'a-b': 1}.?`a-b`.hasValue() && Object{`a-b`: 1}.`a-b` == 1
         sets.contains([1, 2], [2]) && sets.equivalent([1, 1], [1]) && !sets.intersects([1], [2])
         url('https://u@[::1]:80/a b?k=1&k=2').getHostname() == '::1' && url('/a b').getEscapedPath() == '/a%20b'
         url('https://h/?k=1&k=2').getQuery() == {'k': ['1', '2']} && !isURL('../a') && !isURL('https://a:b:c/')
@@ -67,6 +69,19 @@ fn operators_macros_and_libraries_evaluate() {
         jsonpatch.escapeKey('a/~') == 'a~1~0' && Object{spec: Object.spec{a: 1}}.spec.a == 1
     "#;
     assert_all_hold(lines, &Decl::dynamic(), &Value::Null);
+}
+
+#[test]
+fn only_field_names_can_be_quoted() {
+    for source in ["`int`", "'a'.`size`()", "{'': 1}.``", "{'a': 1}.`a", "{'a+': 1}.`a+`"] {
+        assert!(Env::new().compile(source).is_err(), "{source}");
+    }
+}
+
+#[test]
+fn negative_range_and_overflowing_modulus_fail() {
+    assert!(constant("lists.range(-1)").is_err());
+    assert!(constant("-9223372036854775808 % -1").is_err());
 }
 
 #[test]

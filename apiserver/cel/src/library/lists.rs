@@ -8,11 +8,15 @@ use crate::value::{List, Val};
 
 pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outcome<Option<Val<'a>>> {
     let (list, args) = match (name, args) {
+        ("lists.range", [Val::Int(end @ ..0)]) => {
+            return Err(failure(format!("lists.range: size must be non-negative, got {end}")));
+        }
         ("lists.range", [Val::Int(end)]) => {
-            meter.cost((*end).max(0).unsigned_abs())?;
+            meter.cost(end.unsigned_abs())?;
             return Val::list((0..*end).map(Val::Int).collect()).map(Some);
         }
         (_, [Val::List(list), rest @ ..]) => (list, rest),
+        ("includes", [value, wanted]) => return Ok(Some(Val::Bool(value.equals(wanted, meter)?))),
         _ => return Ok(None),
     };
     Ok(Some(match (name, args) {
@@ -52,6 +56,7 @@ pub(super) fn call<'a>(name: &str, args: &[Val<'a>], meter: &mut Meter) -> Outco
             }
             Val::Int(-1)
         }
+        ("includes", [wanted]) => Val::Bool(list.contains(wanted, meter)?),
         ("reverse", []) => Val::list(list.items(meter)?.into_iter().rev().collect())?,
         ("sort", []) => {
             sort_by_key(list.items(meter)?.into_iter().map(|item| (item.clone(), item)).collect(), meter)?

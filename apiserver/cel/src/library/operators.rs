@@ -66,6 +66,7 @@ pub(super) fn arithmetic<'a>(
 ) -> Outcome<Val<'a>> {
     meter.work(a.byte_len() + b.byte_len())?;
     Ok(match (operator, a, b) {
+        ("_%_", Val::Int(i64::MIN), Val::Int(-1)) => return Err(failure("integer overflow")),
         (_, Val::Int(a), Val::Int(b)) => Val::Int(integer(operator, *a, *b)?),
         (_, Val::Uint(a), Val::Uint(b)) => Val::Uint(integer(operator, *a, *b)?),
         ("_+_", Val::Double(a), Val::Double(b)) => Val::Double(a + b),

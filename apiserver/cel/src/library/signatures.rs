@@ -79,6 +79,7 @@ const SIGNATURES: &str = "
     .sort : list<$> -> list<$> for bool int uint double string bytes duration timestamp
     .sum : list<$> -> $ for int uint double duration
     .indexOf .lastIndexOf : list<A> A -> int
+    .includes : dyn dyn -> bool
     .distinct .reverse : list<A> -> list<A>
     .slice : list<A> int int -> list<A>
     .flatten : list<list<A>> -> list<A>
