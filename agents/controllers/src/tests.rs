@@ -22,6 +22,7 @@ const LEASE: Kind = ("coordination.k8s.io", "Lease");
 const QUOTA: Kind = ("", "ResourceQuota");
 const CONFIG_MAP: Kind = ("", "ConfigMap");
 const EVENT: Kind = ("", "Event");
+const CRD: Kind = ("apiextensions.k8s.io", "CustomResourceDefinition");
 const WIDGET: Kind = ("example.com", "Widget");
 /// Custom kinds that share their names with built-in ones.
 const CUSTOM_POD: Kind = ("other.io", "Pod");
@@ -108,6 +109,19 @@ async fn kind_added_at_run_time_is_garbage_collected() {
     server.delete(WIDGET, "parent");
     advance(1).await;
     assert_eq!(server.get(WIDGET, "child"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_crd_is_discovered_before_the_periodic_round() {
+    let (server, _lease) = start(&[CRD], 1).await;
+    server.state().kinds.insert(WIDGET);
+    server.create(CRD, "widgets.example.com", json!({}));
+    server.create(WIDGET, "parent", json!({}));
+    server.create(CONFIG_MAP, "child", owned_by(WIDGET, "parent"));
+    server.create(CONFIG_MAP, "dangling", owned_by(WIDGET, "missing"));
+    advance(1).await;
+    assert!(server.get(CONFIG_MAP, "child").is_some());
+    assert_eq!(server.get(CONFIG_MAP, "dangling"), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -63,7 +63,7 @@ pub struct ResourceMonitors {
     informers: Arc<Informers>,
     state: Mutex<State>,
     listeners: Mutex<Vec<Listener>>,
-    refresh: Notify,
+    refresh: Arc<Notify>,
 }
 
 impl ResourceMonitors {
@@ -73,7 +73,7 @@ impl ResourceMonitors {
             informers,
             state: Mutex::default(),
             listeners: Mutex::default(),
-            refresh: Notify::new(),
+            refresh: Arc::default(),
         }
     }
 
@@ -162,6 +162,11 @@ impl ResourceMonitors {
             monitors.entry(name).or_insert_with(|| {
                 let monitor =
                     Monitor { resource: resource.clone(), informer: self.informers.dynamic(resource) };
+                // Until its kind is discovered, a deleted custom object keeps its dependents.
+                if resource.group_resource() == "customresourcedefinitions.apiextensions.k8s.io" {
+                    let refresh = Arc::clone(&self.refresh);
+                    monitor.informer.on_change(move |_, _| refresh.notify_one());
+                }
                 changes.started.push(monitor.clone());
                 monitor
             });
