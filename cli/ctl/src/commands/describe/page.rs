@@ -113,7 +113,9 @@ impl Page {
     /// Adds the underlined header of a table.
     pub(super) fn columns(&mut self, level: usize, names: &[&str]) {
         self.line(level, names.join("\t"));
-        self.line(level, joined(names.iter().map(|name| "-".repeat(name.len())), "\t"));
+        // kubectl gives this column of a claim the same underline as its counterpart in a Node.
+        let width = |name: &str| if name == "LastProbeTime" { "LastHeartbeatTime".len() } else { name.len() };
+        self.line(level, joined(names.iter().map(|name| "-".repeat(width(name))), "\t"));
     }
 
     /// Adds a table of the object's conditions, if it has any. Each column is named after a field. As in kubectl,
