@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use resources::json;
+pub(crate) use resources::json::is_zero;
 use serde_json::{Map, Value};
 
 /// The fields of a JSON object.
@@ -39,18 +40,6 @@ pub(crate) fn list<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
 /// Returns the entries of the object at a path, sorted by key.
 pub(crate) fn entries<'a>(value: &'a Value, path: &[&str]) -> impl Iterator<Item = (&'a str, &'a Value)> {
     json::fields(at(value, path)).map(|(key, value)| (key.as_str(), value))
-}
-
-/// Returns whether a value is a Go zero value: null, empty, `false` or 0.
-pub(crate) fn is_zero(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(flag) => !flag,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
-    }
 }
 
 /// Indexes a list by the string field `key`. The first of several items with the same key wins.

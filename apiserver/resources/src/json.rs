@@ -38,6 +38,23 @@ pub fn items_mut<'a>(value: &'a mut Value, path: &[&str]) -> &'a mut [Value] {
     }
 }
 
+/// Returns whether a value is a Go zero value: null, empty, `false` or 0.
+pub fn is_zero(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+    }
+}
+
+/// Returns whether the Ready condition of a Pod or a Node is `True`.
+pub fn is_ready(object: &Value) -> bool {
+    items(&object["status"]["conditions"]).iter().any(|it| it["type"] == "Ready" && it["status"] == "True")
+}
+
 /// Parses a JSON map of quantities, skipping malformed entries.
 pub fn resource_list(map: &Value) -> ResourceList {
     fields(map).filter_map(|(name, amount)| Some((name.clone(), Quantity::from_value(amount)?))).collect()

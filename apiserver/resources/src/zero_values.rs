@@ -24,6 +24,7 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
+use crate::json::is_zero;
 use crate::quantity::Quantity;
 
 static TABLE: LazyLock<Table> = LazyLock::new(|| {
@@ -145,24 +146,13 @@ impl Field {
             _ => {}
         }
         match self.empty {
-            WhenEmpty::Omit => !is_empty(value),
+            WhenEmpty::Omit => !is_zero(value),
             WhenEmpty::Nil if stage == Stage::Stored && value.as_array().is_some_and(Vec::is_empty) => {
                 *value = Value::Null;
                 true
             }
             WhenEmpty::Keep | WhenEmpty::Nil => true,
         }
-    }
-}
-
-fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(flag) => !flag,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.is_empty(),
     }
 }
 

@@ -14,7 +14,6 @@ pub mod files;
 pub mod flags;
 pub mod migration;
 pub mod networking;
-mod node_conditions;
 pub mod pki;
 pub mod process;
 pub mod status;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use apimachinery::json::{items, text};
+use apimachinery::json::{is_ready, items, text};
 use apimachinery::selector::LabelSelector;
 use clap::Args;
 use component_base::Backoff;
@@ -320,14 +320,11 @@ pub(crate) async fn pods_of(session: &Session, argument: &str, wait: Duration) -
     let selector = selector_text(&object["spec"]["selector"]);
     ensure!(!selector.is_empty(), "{} has no pod selector", target.title());
     let preference = |pod: &Value| {
-        let is_ready = items(&pod["status"]["conditions"])
-            .iter()
-            .any(|it| it["type"] == "Ready" && it["status"] == "True");
         let (metadata, is_running) = (&pod["metadata"], pod["status"]["phase"] == "Running");
         (
             !metadata["deletionTimestamp"].is_null(),
             !is_running,
-            !is_ready,
+            !is_ready(pod),
             text(&metadata["creationTimestamp"]).to_owned(),
         )
     };

@@ -1,6 +1,7 @@
 //! Reads another program's table with `nft`, in the format of libnftables-json(5). Such a table is never changed: its
 //! owner replaces it as a whole.
 
+use client::json::{items, text};
 use serde_json::Value;
 
 use super::program::{self, ProgramError};
@@ -59,14 +60,6 @@ impl Listing {
         }
         trace::drops(&chains, name, base["policy"] == "drop")
     }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Returns the verdicts of one rule, and whether each applies to `packet`.

@@ -5,6 +5,7 @@
 //! the same disruption and a failed eviction consumes none.
 
 use admission::Operation;
+use apimachinery::json::is_ready;
 use apimachinery::selector::LabelSelector;
 use apimachinery::status::{StatusCause, StatusDetails};
 use apimachinery::{ApiError, GroupResource, StatusReason, object, time};
@@ -113,11 +114,6 @@ fn is_disruption(pod: &Value) -> bool {
 fn covers(budget: &Value, pod: &Value) -> bool {
     LabelSelector::from_value(budget["spec"].get("selector"))
         .is_ok_and(|selector| selector.matches_object(pod))
-}
-
-fn is_ready(pod: &Value) -> bool {
-    let conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.filter(|condition| condition["type"] == "Ready").any(|condition| condition["status"] == "True")
 }
 
 /// Returns the budget with one disruption consumed, or `None` if the Pod can be evicted without consuming

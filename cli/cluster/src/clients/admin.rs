@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use apimachinery::json::is_ready;
 use auth::JoinToken;
 use client::tls::{ClientTls, Trust};
 use endpoints::leader::{LEADER_PATH, Leader};
@@ -19,7 +20,6 @@ use serde_json::Value;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir, Master};
 use crate::bootstrap::multi_host::{self, SharedConfig};
 use crate::files;
-use crate::node_conditions::is_ready;
 use crate::pki::x509;
 use crate::succession;
 

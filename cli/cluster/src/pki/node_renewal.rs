@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use apimachinery::json::is_ready;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use client::tls::{ClientTls, Trust};
@@ -20,7 +21,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::node_conditions::is_ready;
 use crate::pki::node_credentials::{NodeCertificates, load_saved};
 use crate::pki::x509::{self, CertKeyPair, Subject};
 

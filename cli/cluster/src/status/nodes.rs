@@ -1,10 +1,9 @@
 //! What `xebec status` takes from a Node.
 
+use apimachinery::json::is_ready;
 use cluster_probes::Mutant;
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::node_conditions::is_ready;
 
 /// The reason with which a worker marks a `False` condition whose message is a warning.
 const WARNINGS_ONLY: &str = "WarningsOnly";
