@@ -244,11 +244,11 @@ def load_parts():
     # All nodes run for longer than the node monitor's grace period.
     scale = "NODES=5000 PODS=10000 BENCHMARK_FLAGS='--reduce-to 2000 --steady 60'"
     return [
-        Part("too-many-nodes", f"{MAKE} bench-scale {scale}", "scripts/bench-scale", lines=30),
+        Part("too-many-nodes", f"{sandbox} {MAKE} bench-scale {scale}", "scripts/bench-scale", lines=30),
         Part("many-workers", '"$SCRIPTS/many-workers" "$XEBEC" "$TARGET/many-workers"',
              "scripts/many-workers scripts/admin_api.py", lines=None),
-        Part("pods", '"$XEBEC" bench pods', lines=30),
-        Part("footprint", '"$XEBEC" bench footprint', lines=30),
+        Part("pods", f'{sandbox} "$XEBEC" bench pods', lines=30),
+        Part("footprint", f'{sandbox} "$XEBEC" bench footprint', lines=30),
         Part("bench-overload", f'{sandbox} "$XEBEC" bench overload --dir "$TARGET/bench-overload"', lines=105),
         Part("churn", f'{sandbox} "$SCRIPTS/churn" "$XEBEC" "$TARGET/churn"',
              "scripts/churn scripts/admin_api.py scripts/trends.py", lines=2),
