@@ -47,7 +47,7 @@ pub(crate) struct Restore {
     at: Option<PointInTime>,
     /// Amount to add to the revision. It must exceed the number of writes since the backup and the bump of any
     /// earlier restore [default: 1000000000 for a store; a cluster's revision becomes the time in microseconds].
-    #[arg(long)]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=1_000_000_000_000_000_000))]
     bump_revision: Option<u64>,
     /// Name of a former master that can never run again, so that the restored one does not wait for it. Can be
     /// repeated.
