@@ -167,6 +167,13 @@ def upstream_parts():
     wider_suite = f"{suite} testdata/e2e-expected-failures.txt"
     build = '"$SCRIPTS/upstream" "$TARGET/upstream" e2e.test ginkgo kubectl'
     snapshots = "Feature: consistsOf VolumeSnapshotDataSource && !Serial && !Slow"
+    # The next piece would delete the logs that explain a failure.
+    shares = {name: f"""
+        {MAKE} e2e E2E_SHARE='{labels}' && exit
+        rm -rf "$TARGET/acceptance/e2e-{name}"
+        mv "$TARGET/conformance" "$TARGET/acceptance/e2e-{name}"
+        exit 1
+    """ for name, labels in E2E_SHARES.items()}
     return [
         Part("api-diff", f"{MAKE} api-diff SEED=", "api-diff go/kubernetes", needs=""),
         Part("cel-diff", f"{MAKE} cel-diff SEED=", "testdata/cel-oracle go/kubernetes", needs="", lines=20),
@@ -175,8 +182,7 @@ def upstream_parts():
              needs="", lines=None),
         Part("conformance", f"{MAKE} conformance", suite, build=build),
         Part("snapshots", f"LABELS='{snapshots}' {MAKE} conformance FOCUS=csi-hostpath", suite, build=build),
-        Part("e2e", {name: f"{MAKE} e2e E2E_SHARE='{labels}'" for name, labels in E2E_SHARES.items()}, wider_suite,
-             lines=20, build=build),
+        Part("e2e", shares, wider_suite, lines=20, build=build),
         Part("e2e-guest", {name: f"{MAKE} e2e-guest FOCUS='{focus}'" for name, focus in GUEST_SAMPLE.items()},
              f"{wider_suite} scripts/*guest", needs="root qemu-system-x86_64", lines=20, build=build),
     ]
