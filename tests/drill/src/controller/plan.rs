@@ -2,7 +2,7 @@
 //!
 //! A fault is tied to a step and a request, not to a time, so it means the same when other faults are removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -276,6 +276,14 @@ impl FromStr for Fault {
     }
 }
 
+/// The requests that a writing step causes with one verb and resource.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Site<'a> {
+    verb: &'a str,
+    resource: &'a str,
+    step: usize,
+}
+
 /// Chooses faults where a run without any shows that they would hit.
 pub(super) struct Planner<'a> {
     pub(super) trace: &'a Trace,
@@ -284,31 +292,43 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Returns the verbs and resources that a kind can hit. A rare request gets the same chance as a frequent one.
-    pub(super) fn sites(&self, nemesis: Nemesis) -> Vec<(&str, &str)> {
+    /// Returns the sites that a kind can hit, in the order in which the seeds work through them. Each verb and resource
+    /// comes once before any comes again, so that a rare request gets the same chance as a frequent one.
+    pub(super) fn sites(&self, nemesis: Nemesis) -> Vec<Site<'_>> {
         let changed: BTreeSet<_> = self.trace.changes.iter().map(|change| &change.name.resource).collect();
         let mut sites = BTreeSet::new();
         for request in &self.trace.requests {
             let matters = request.verb != "watch" || changed.contains(&request.target.resource);
             if matters && nemesis.actions(request).next().is_some() {
-                sites.insert((request.verb, request.target.resource.as_str()));
+                let resource = &request.target.resource;
+                sites.insert(Site { verb: request.verb, resource, step: self.cause(request) });
             }
         }
-        sites.into_iter().collect()
+        let mut sites = Vec::from_iter(sites);
+        // The faults of a turn are spread over the steps, but all seeds must agree on the order.
+        sites.shuffle(&mut StdRng::seed_from_u64(0));
+        let mut counts = BTreeMap::new();
+        sites.sort_by_cached_key(|site| {
+            *counts.entry((site.verb, site.resource)).and_modify(|count| *count += 1).or_insert(0)
+        });
+        sites
     }
 
     pub(super) fn plan(&self, nemeses: &[Nemesis], seed: u64) -> Vec<Fault> {
         let mut random = StdRng::seed_from_u64(seed);
         let Some(turn) = seed.wrapping_sub(1).checked_rem(nemeses.len() as u64) else { return Vec::new() };
         let focus = nemeses[turn as usize];
-        let mut counts = vec![(focus, if focus.is_lasting() { FOCUSED_LASTING } else { FOCUSED_BRIEF })];
-        counts.extend(nemeses.choose_multiple(&mut random, MIXED).map(|nemesis| (*nemesis, 1)));
+        let count = if focus.is_lasting() { FOCUSED_LASTING } else { FOCUSED_BRIEF };
+        // Random draws would hit some sites several times and others never, so each turn continues the previous one.
+        let (sites, earlier_turns) = (self.sites(focus), seed.wrapping_sub(1) as usize / nemeses.len());
+        let covered = earlier_turns % sites.len().max(1) * count;
         let mut faults = Vec::new();
-        for (nemesis, count) in counts {
-            let mut sites = self.sites(nemesis);
-            sites.shuffle(&mut random);
-            for (verb, resource) in sites.into_iter().cycle().take(count) {
-                faults.extend(self.choose(nemesis, verb, resource, &mut random));
+        for site in sites.into_iter().cycle().skip(covered).take(count) {
+            faults.extend(self.choose(focus, site, &mut random));
+        }
+        for nemesis in nemeses.choose_multiple(&mut random, MIXED) {
+            if let Some(site) = self.sites(*nemesis).choose(&mut random) {
+                faults.extend(self.choose(*nemesis, *site, &mut random));
             }
         }
         faults
@@ -319,10 +339,11 @@ impl Planner<'_> {
         self.writing_steps.iter().copied().rfind(|step| *step <= request.step).unwrap_or(0)
     }
 
-    fn choose(&self, nemesis: Nemesis, verb: &str, resource: &str, random: &mut StdRng) -> Option<Fault> {
+    fn choose(&self, nemesis: Nemesis, site: Site<'_>, random: &mut StdRng) -> Option<Fault> {
+        let Site { verb, resource, step } = site;
         let requests = self.trace.requests.iter().filter(|request| request.target.resource == resource);
-        let hits: Vec<&Request> = requests.clone().filter(|request| request.verb == verb).collect();
-        let target = *hits.choose(random)?;
+        let hits = requests.clone().filter(|request| request.verb == verb && self.cause(request) == step);
+        let target = hits.clone().choose(random)?;
         let mut fault = Fault::new(nemesis.actions(target).choose(random)?);
         let any_step = self.writing_steps.choose(random).map_or(1, |step| *step);
         match nemesis {
@@ -347,11 +368,10 @@ impl Planner<'_> {
                 }
             }
             Nemesis::LostResponse | Nemesis::Error | Nemesis::Kill | Nemesis::Pause => {
-                fault.step = self.cause(target);
+                fault.step = step;
                 fault.verb = verb.to_owned();
                 fault.resource = resource.to_owned();
-                fault.skip =
-                    hits.iter().filter(|hit| hit.step >= fault.step && hit.called < target.called).count();
+                fault.skip = hits.filter(|hit| hit.called < target.called).count();
                 if nemesis.is_lasting() {
                     fault.span = random.random_range(0..=STEPS_MAX);
                 }
@@ -406,5 +426,19 @@ mod tests {
             assert_eq!(fault.to_string().parse().ok(), Some(fault));
         }
         assert!("500,span=1".parse::<Fault>().is_err());
+    }
+
+    #[test]
+    fn consecutive_seeds_fail_every_request_of_every_step() {
+        let steps = 1..=8;
+        let in_step =
+            |step| ["list", "create", "update"].map(|verb| Request { verb, step, ..Request::default() });
+        let trace = Trace { requests: steps.clone().flat_map(in_step).collect(), ..Trace::default() };
+        let planner = Planner { trace: &trace, writing_steps: steps.collect() };
+        for first in [1, 2, 1000] {
+            let faults = (first..first + 4).flat_map(|seed| planner.plan(&[Nemesis::Error], seed));
+            let hit: BTreeSet<_> = faults.map(|fault| (fault.step, fault.verb)).collect();
+            assert_eq!(hit.len(), trace.requests.len(), "from seed {first}");
+        }
     }
 }
