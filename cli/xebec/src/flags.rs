@@ -4,4 +4,5 @@ pub(crate) mod cluster;
 pub(crate) mod store_endpoint;
 pub(crate) mod verify;
 
-pub(crate) use ctl::point_in_time;
+/// The limit of `--bump-revision`. Revisions must stay within etcd's `int64`.
+pub(crate) const REVISION_BUMP_MAX: u64 = 1_000_000_000_000_000_000;

@@ -32,3 +32,14 @@ fn every_subcommand_has_help() {
     }
     assert!(checked.iter().any(|command| command == "snapshot restore"), "{checked:?}");
 }
+
+#[test]
+fn a_revision_bump_that_would_overflow_is_a_usage_error() {
+    for command in [&["recover", "--plan"][..], &["snapshot", "restore", "backup"]] {
+        let flag = format!("--bump-revision={}", i64::MAX);
+        let output = Command::new(env!("CARGO_BIN_EXE_xebec")).args(command).arg(flag).output();
+        let output = output.expect("xebec starts");
+        assert!(!output.status.success(), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("is not in 0..="), "{output:?}");
+    }
+}

@@ -50,7 +50,7 @@ pub(crate) struct Recover {
     lost: Vec<String>,
     /// Amount to add to the revision. It must exceed the number of writes that only the lost members had [default:
     /// 1000000000; for `xebec master`, the revision is instead set to the current time in microseconds].
-    #[arg(long, value_parser = clap::value_parser!(u64).range(..=1_000_000_000_000_000_000))]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=crate::flags::REVISION_BUMP_MAX))]
     bump_revision: Option<u64>,
     /// Print the result in a machine-readable format, and the rest to standard error.
     #[arg(short = 'o', long)]

@@ -12,13 +12,13 @@ use cluster::backup::restore::{Options, restore_cluster};
 use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::flags::backup::RecoveryKeyArgs;
 use ctl::cluster_dirs;
+use ctl::point_in_time::{self, PointInTime};
 use etcdmain::StoreArgs;
 use registry::migration::Layout;
 use serde_json::json;
 use store::Revision;
 use store::backup::{Backup, REVISION_BUMP, State};
 
-use crate::flags::point_in_time::{self, PointInTime};
 use crate::output::format::OutputArgs;
 
 /// Create a new cluster from a backup.
@@ -47,7 +47,7 @@ pub(crate) struct Restore {
     at: Option<PointInTime>,
     /// Amount to add to the revision. It must exceed the number of writes since the backup and the bump of any
     /// earlier restore [default: 1000000000 for a store; a cluster's revision becomes the time in microseconds].
-    #[arg(long, value_parser = clap::value_parser!(u64).range(..=1_000_000_000_000_000_000))]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..=crate::flags::REVISION_BUMP_MAX))]
     bump_revision: Option<u64>,
     /// Name of a former master that can never run again, so that the restored one does not wait for it. Can be
     /// repeated.

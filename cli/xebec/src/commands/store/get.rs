@@ -5,10 +5,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use cluster::clients::store_gateway::{GatewayClient, number};
+use ctl::point_in_time;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::flags::point_in_time;
 use crate::flags::store_endpoint::EndpointArgs;
 
 /// Show a key and its value, now or at an earlier point in time.
