@@ -9,7 +9,7 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
-from common import output, read, run, write
+from common import output, read, run, wait_until, write
 from trial import PACKAGE, REGISTRY, WORK, Host
 
 UPSTREAM = Path(os.environ["UPSTREAM"])
@@ -61,6 +61,11 @@ class Machine(Host):
         # containerd cannot keep its own overlays on an overlay.
         run("mount", "--mkdir", "--bind", self.disk / "xebec", self.root / "var/lib/xebec")
 
+    def unmount(self):
+        """Waits until the kernel has released the file system. Before that, `mount` would get the stopped one again."""
+        run("umount", "--recursive", self.root, self.disk)
+        wait_until(lambda: not output("losetup", "--associated", self.image), 60, f"{self.image} is still in use")
+
     def xebec_processes(self):
         """Returns the usage of each process of Xebec's services, by its PID outside the machine."""
         processes = {}
@@ -102,7 +107,8 @@ def cut_power(machines):
         os.kill(init, signal.SIGKILL)
     for machine in machines:
         machine.await_power_off()
-        run("umount", "--recursive", machine.root, machine.disk)
+    for machine in machines:
+        machine.unmount()
         machine.mount()
 
 
