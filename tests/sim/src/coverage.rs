@@ -19,6 +19,7 @@ counters! {
         Transfer = "leadership transfer requests",
         Pause = "pauses",
         Partition = "partitions",
+        IdleCut = "idle leaders cut off",
         LossyLinks = "periods of lossy links",
         Duplicate = "duplicated messages",
         LongDelay = "messages delayed for over two seconds",

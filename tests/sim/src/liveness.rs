@@ -27,6 +27,8 @@ const LEASES: u64 = 20;
 /// A pause that is longer than the leader lease but causes no election, and the time between two.
 const LAPSE: Duration = Duration::from_millis(350);
 const LAPSE_INTERVAL: Duration = Duration::from_millis(600);
+/// An election timeout such as slow disks or distant members cause.
+const LONG_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The one-way latency between distant members.
 const DISTANT_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(250));
 /// The latency of a slow fsync, at which a write still fits in a request's timeout.
@@ -106,6 +108,10 @@ pub(crate) async fn run(
             net.lose_snapshot_chunks(0);
             check(cluster, &cluster.members(), "a member was replaced").await?;
         }
+        6 => {
+            cut_off_idle_leader(cluster, &mut rng).await?;
+            check(cluster, &all, "an idle leader was cut off").await?;
+        }
         _ => {
             Event::LiveWithoutMinority.hit();
             let quorum = lose_minority(cluster, &mut rng);
@@ -136,6 +142,32 @@ fn lose_minority(cluster: &Cluster, rng: &mut SimRng) -> Vec<MemberId> {
         }
     }
     cluster.others(&lost)
+}
+
+/// Separates the leader from one follower and later from all, while nobody writes.
+///
+/// Only the followers' promises protect the leader lease then. Elsewhere, two other rules hide a broken promise. A follower
+/// that has missed a write gets no vote, and a successor waits almost as long as a lease with the default timeout lasts.
+async fn cut_off_idle_leader(cluster: &Cluster, rng: &mut SimRng) -> Result<(), Finding> {
+    cluster.restart_all(Some(|mut config| {
+        config.timings.election_timeout = LONG_TIMEOUT;
+        config
+    }));
+    await_service(cluster, &cluster.members(), "the election timeout is long").await?;
+    cluster.sleep(LONG_TIMEOUT).await;
+    if let Some(leader) = cluster.leader() {
+        Event::IdleCut.hit();
+        let (net, followers) = (cluster.world().net(), cluster.others(&[leader]));
+        net.cut(leader, rng.one_of(&followers));
+        // If the follower is elected, the leader must not hear of it.
+        let mut retry = cluster.retry(3 * LONG_TIMEOUT);
+        while cluster.leader() == Some(leader) && retry.attempt().await {}
+        net.partition(&[leader], &followers);
+        cluster.sleep(2 * LONG_TIMEOUT).await;
+        net.heal();
+    }
+    cluster.restart_all(None);
+    Ok(())
 }
 
 /// Makes the leader lease lapse again and again within one term. Never returns.
