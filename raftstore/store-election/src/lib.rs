@@ -3,7 +3,8 @@
 //!
 //! - [`Voter`] is what safety depends on: bootstrap, incarnations and the leader lease. The `model` crate checks it.
 //! - [`ReadRounds`] decides when a linearizable read is confirmed. The `model` crate checks it too.
-//! - [`Timer`] is what liveness depends on: heartbeats, pre-votes and the election timeout. The simulator checks it.
+//! - [`Timer`] is what liveness depends on: heartbeats, pre-votes and the election timeout. The simulator checks it,
+//!   and the `model` crate its pre-votes.
 //!
 //! Nothing here reads a clock, draws a random number or does I/O.
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use store_api::{MemberId, Term};
 use store_env::BootInstant;
-use store_probes::Mutant;
+use store_probes::{Mutant, Probe};
 
 use crate::quorum::{Voters, is_quorum, reached_by_quorum};
 use crate::voter::Refusal;
@@ -28,12 +28,14 @@ const HEARTBEATS: u32 = 6;
 const POLLS: u32 = 9;
 /// How often the time for an election is doubled at most.
 const DOUBLINGS_MAX: u32 = 3;
+/// How often a member that has won a poll leaves the campaign to a rival. The rival may lose one turn by yielding.
+const DEFERRALS_MAX: u32 = 2;
 /// A longer gap between two ticks means that this process did not run.
 const STALL: Duration = Duration::from_millis(150);
 
 /// A fixed election timeout and heartbeat interval. The etcd counterparts are `--election-timeout` and
 /// `--heartbeat-interval`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TimeoutOverride {
     election: Duration,
     heartbeat: Duration,
@@ -97,7 +99,7 @@ pub struct Situation<'a> {
 }
 
 /// A peer's answer to a heartbeat or a poll.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Answer {
     /// When the request was sent.
     pub sent: BootInstant,
@@ -125,8 +127,20 @@ pub enum Action {
     Campaign,
 }
 
+/// How a member has made way for other candidates since it last had a leader or voted. Its patience is limited,
+/// because they may be unable to win. See ADR 41.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Contest {
+    /// The members that outrank this one, and whose polls it has agreed to.
+    rivals: BTreeSet<MemberId>,
+    /// Whether it has postponed its poll because of another's.
+    has_yielded: bool,
+    /// How often it has won a poll and left the campaign to a rival.
+    deferrals: u32,
+}
+
 /// The state of one member that liveness depends on.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Timer {
     me: MemberId,
     timeout_min: Duration,
@@ -148,8 +162,7 @@ pub struct Timer {
     busy_until: BootInstant,
     poll_from: BootInstant,
     failed_elections: u32,
-    /// Whether this member has let another campaign first since it last had a leader or voted.
-    has_yielded: bool,
+    contest: Contest,
     last_tick: BootInstant,
     last_round: BootInstant,
 }
@@ -181,7 +194,7 @@ impl Timer {
             busy_until: now,
             poll_from: now,
             failed_elections: 0,
-            has_yielded: false,
+            contest: Contest::default(),
             last_tick: now,
             last_round: BootInstant(0),
         }
@@ -269,6 +282,12 @@ impl Timer {
             Some(term) => self.lead(situation, term),
             None if now < self.poll_from || !situation.is_free => return Action::Wait,
             None if situation.is_candidate && self.has_won_poll(situation) => {
+                if self.should_defer(now) && !Mutant::RivalIgnored.is_active() {
+                    Probe::CampaignDeferred.hit();
+                    self.contest.deferrals += 1;
+                    self.postpone_poll(now, situation.sync_latency);
+                    return Action::Wait;
+                }
                 self.wait_for_election(now, situation.sync_latency, 0);
                 return Action::Campaign;
             }
@@ -307,12 +326,27 @@ impl Timer {
         Action::Heartbeat { term, timeout }
     }
 
+    /// Returns whether `member` has agreed to the current poll.
+    fn has_agreed(&self, now: BootInstant, member: MemberId) -> bool {
+        let since = self.poll_from.max(now.minus(self.call_timeout(now)));
+        self.answers.get(&member).is_some_and(|answer| answer.agrees && answer.sent >= since)
+    }
+
     fn has_won_poll(&self, situation: &Situation<'_>) -> bool {
-        let since = self.poll_from.max(situation.now.minus(self.call_timeout(situation.now)));
-        let agrees = |answer: &Answer| answer.agrees && answer.sent >= since;
-        is_quorum(situation.voters, |member| {
-            member == self.me || self.answers.get(&member).is_some_and(agrees)
-        })
+        is_quorum(situation.voters, |member| member == self.me || self.has_agreed(situation.now, member))
+    }
+
+    /// Returns whether a rival is about to win its poll too. Its agreement shows that it receives messages and is
+    /// free to vote.
+    fn should_defer(&self, now: BootInstant) -> bool {
+        self.contest.deferrals < DEFERRALS_MAX
+            && self.contest.rivals.iter().any(|rival| self.has_agreed(now, *rival))
+    }
+
+    /// Leaves another member time to win its poll and ask for votes. The answers so far no longer count.
+    fn postpone_poll(&mut self, now: BootInstant, sync_latency: Duration) {
+        let time = self.timeout(now) / 2 + sync_latency.min(TIMEOUT_MAX) * 2;
+        self.poll_from = self.poll_from.max(now.plus(time));
     }
 
     /// Returns the fsync latency of the fastest quorum that answers, with this member's taken as `own`.
@@ -378,7 +412,7 @@ impl Timer {
         self.busy_until = now.plus(timeout);
         self.poll_from = now.plus(timeout.max(self.timeout(now)));
         self.failed_elections = 0;
-        self.has_yielded = false;
+        self.contest = Contest::default();
     }
 
     /// Records that this member's vote is synced, and leaves time for the election to finish. `random` is any
@@ -386,7 +420,7 @@ impl Timer {
     pub fn record_vote(&mut self, now: BootInstant, sync_latency: Duration, random: u64) {
         self.wait_for_election(now, sync_latency, random);
         self.failed_elections += 1;
-        self.has_yielded = false;
+        self.contest = Contest::default();
     }
 
     fn wait_for_election(&mut self, now: BootInstant, sync_latency: Duration, random: u64) {
@@ -407,6 +441,7 @@ impl Timer {
     pub fn answer_poll(
         &mut self,
         now: BootInstant,
+        from: MemberId,
         sync_latency: Duration,
         outranks: bool,
     ) -> Result<(), Refusal> {
@@ -417,146 +452,16 @@ impl Timer {
             return Err(if self.failed_elections == 0 { Refusal::HasLeader } else { Refusal::Electing });
         }
         // Avoid a split vote, which costs two fsyncs. Only once, because the candidate may not hear its answers.
-        if !self.has_yielded && (outranks || now < self.poll_from) {
-            self.has_yielded = true;
-            self.poll_from =
-                self.poll_from.max(now.plus(self.timeout(now) / 2 + sync_latency.min(TIMEOUT_MAX) * 2));
+        if !self.contest.has_yielded && (outranks || now < self.poll_from) {
+            self.contest.has_yielded = true;
+            self.postpone_poll(now, sync_latency);
+        }
+        if outranks {
+            self.contest.rivals.insert(from);
         }
         Ok(())
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::DEFAULT_TIMEOUT;
-
-    const PEER: MemberId = MemberId(2);
-    const TERM: Term = Term(2);
-
-    fn millis(millis: u64) -> Duration {
-        Duration::from_millis(millis)
-    }
-
-    /// Member 1 of three, of which member 3 never answers.
-    struct Member {
-        timer: Timer,
-        now: BootInstant,
-        leads: Option<Term>,
-        sync_latency: Duration,
-        blocked_for: Duration,
-    }
-
-    impl Member {
-        fn new(leads: Option<Term>) -> Member {
-            let now = BootInstant(0).plus(millis(100_000));
-            let timer = Timer::start(MemberId(1), DEFAULT_TIMEOUT, None, now);
-            Member { timer, now, leads, sync_latency: Duration::ZERO, blocked_for: Duration::ZERO }
-        }
-
-        /// Runs for `time` or until it campaigns, and returns its last action other than waiting. If there is a
-        /// `round_trip`, the peer agrees to a request of that age at each tick.
-        fn run(&mut self, time: u64, round_trip: Option<u64>) -> Action {
-            let voters = [(1..=3).map(MemberId).collect()];
-            let mut last = Action::Wait;
-            for _ in 0..time / 10 {
-                self.now = self.now.plus(millis(10));
-                let Member { now, leads, sync_latency, blocked_for, .. } = *self;
-                let situation = Situation {
-                    now,
-                    voters: &voters,
-                    leads,
-                    is_free: true,
-                    is_candidate: true,
-                    sync_latency,
-                    blocked_for,
-                };
-                if let Some(round_trip) = round_trip {
-                    let answer = Answer { sent: now.minus(millis(round_trip)), agrees: true, sync_latency };
-                    self.timer.record_answer(&situation, leads, PEER, answer);
-                }
-                match self.timer.tick(&situation) {
-                    Action::Wait => {}
-                    Action::Campaign => return Action::Campaign,
-                    action => last = action,
-                }
-            }
-            last
-        }
-    }
-
-    fn heartbeat(timeout: Duration) -> Action {
-        Action::Heartbeat { term: TERM, timeout }
-    }
-
-    #[test]
-    fn timeout_follows_latency_up_and_down() {
-        let mut leader = Member::new(Some(TERM));
-        assert_eq!(leader.run(1000, Some(1)), heartbeat(DEFAULT_TIMEOUT));
-        assert_eq!(leader.run(1000, Some(250)), heartbeat(millis(750)));
-        leader.sync_latency = millis(1000);
-        assert_eq!(leader.run(1000, Some(250)), heartbeat(millis(2750)));
-        leader.sync_latency = Duration::ZERO;
-        assert_eq!(leader.run(30_000, Some(1)), heartbeat(DEFAULT_TIMEOUT));
-    }
-
-    #[test]
-    fn leader_that_hears_no_quorum_lets_the_others_time_out() {
-        let mut leader = Member::new(Some(TERM));
-        assert_eq!(leader.run(600, None), heartbeat(Duration::ZERO));
-        assert_eq!(leader.timer.answer_poll(leader.now, Duration::ZERO, true), Ok(()));
-        assert_eq!(leader.run(100, Some(1)), heartbeat(DEFAULT_TIMEOUT));
-        assert_eq!(leader.timer.answer_poll(leader.now, Duration::ZERO, true), Err(Refusal::HasLeader));
-    }
-
-    #[test]
-    fn blocked_leader_stays_if_the_others_are_no_quorum() {
-        let mut leader = Member::new(Some(TERM));
-        leader.blocked_for = millis(5000);
-        assert_eq!(leader.run(100, Some(1)), heartbeat(DEFAULT_TIMEOUT));
-    }
-
-    #[test]
-    fn follower_does_not_count_the_time_in_which_it_was_stopped() {
-        let mut follower = Member::new(None);
-        follower.timer.record_heartbeat(follower.now, DEFAULT_TIMEOUT);
-        follower.now = follower.now.plus(millis(5000));
-        assert_eq!(follower.run(300, None), Action::Wait);
-        assert_eq!(follower.run(200, None), Action::Poll);
-        assert_eq!(follower.run(20, Some(1)), Action::Campaign);
-    }
-
-    #[test]
-    fn failed_elections_back_off() {
-        let mut candidate = Member::new(None);
-        for time in [3000, 6000, 12_000, 24_000, 24_000] {
-            candidate.timer.record_vote(candidate.now, millis(1000), 0);
-            assert_eq!(candidate.run(time - 10, Some(1)), Action::Wait);
-            assert_eq!(candidate.run(30, Some(1)), Action::Campaign);
-        }
-    }
-
-    #[test]
-    fn follower_yields_only_once() {
-        let mut follower = Member::new(None);
-        for expected in [Action::Wait, Action::Wait, Action::Poll] {
-            assert_eq!(follower.timer.answer_poll(follower.now, Duration::ZERO, true), Ok(()));
-            assert_eq!(follower.run(100, None), expected);
-        }
-    }
-
-    #[test]
-    fn override_is_completed_and_validated() {
-        let millis = |election, heartbeat| {
-            let timeouts = TimeoutOverride::from_millis(election, heartbeat).ok()?;
-            Some(timeouts.map(|timeouts| (timeouts.election.as_millis(), timeouts.heartbeat.as_millis())))
-        };
-        assert_eq!(millis(None, None), Some(None));
-        assert_eq!(millis(Some(1500), None), Some(Some((1500, 150))));
-        assert_eq!(millis(None, Some(100)), Some(Some((1000, 100))));
-        assert_eq!(millis(Some(500), Some(100)), Some(Some((500, 100))));
-        for (election, heartbeat) in [(499, 100), (1000, 0), (50_001, 100), (0, 0)] {
-            assert_eq!(millis(Some(election), Some(heartbeat)), None, "{election} and {heartbeat}");
-        }
-    }
-}
+mod tests;

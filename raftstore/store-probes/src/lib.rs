@@ -54,6 +54,7 @@ counters! {
         LogTruncated = "log truncations",
         SegmentRetired = "retired WAL segments",
         OtherIncarnation = "requests for another incarnation",
+        CampaignDeferred = "campaigns deferred to a rival",
         AppendPipelined = "pipelined appends",
         ProbeShortened = "log probes answered from a known position",
         SnapshotBuilt = "snapshots built",

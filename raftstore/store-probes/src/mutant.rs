@@ -50,6 +50,8 @@ pub enum Mutant {
     LeaseWithoutQuorum,
     /// The election timeout stays at its minimum.
     TimeoutIgnoresLatency,
+    /// A member campaigns although it has agreed to the pre-vote of one that outranks it.
+    RivalIgnored,
     /// Each lapse of the leader lease restarts all store leases.
     LapseResetsDeadlines,
     /// Each check revokes only one expired store lease.

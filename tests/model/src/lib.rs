@@ -1,10 +1,10 @@
-//! Models that check [`store_election::Voter`], [`fencing`] and [`succession`], with Stateright. The counterpart in etcd is its
+//! Models that check [`store_election`], [`fencing`] and [`succession`], with Stateright. The counterpart in etcd is its
 //! TLA+ specification, but these run the code that a member runs.
 //!
 //! Raft itself is openraft's, and is modeled by its rules from the paper. `history` explores bootstrap, lost data
 //! directories and replacement, `lease` explores time, restarts and transfers, and `reads` explores late answers to a
 //! deposed leader. `fence` and `promises` explore fenced pods with and without a quorum, and `clones` copies of their
-//! worker. `restores` explores competing restores.
+//! worker. `restores` explores competing restores, and `pre_votes` competing candidates.
 //!
 //! Each model can be checked with one [`Rule`] left out, which must make it fail.
 
@@ -12,6 +12,7 @@ mod clones;
 mod fence;
 mod history;
 mod lease;
+mod pre_votes;
 mod promises;
 mod reads;
 mod restores;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use stateright::{Checker, Model};
 
-/// A rule that safety depends on.
+/// A rule that a checked property depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// Only the addressed incarnation votes.
@@ -55,6 +56,8 @@ pub enum Rule {
     LeaderReleasesFirst,
     /// A member supports no successor while the previous holder may count on the lease.
     SuccessorWaits,
+    /// A member that has won its pre-vote waits for one that outranks it, if it has agreed to that one's.
+    RivalGoesFirst,
     /// A pod has a deadline before a renewal lists it.
     EnforcedBeforeListed,
     /// It keeps that until a renewal without it is acknowledged.
@@ -264,6 +267,11 @@ pub fn check_reads(bounds: Bounds) -> Outcome {
 /// Checks that two members never hold the leader lease at once.
 pub fn check_lease(bounds: Bounds) -> Outcome {
     search(lease::Lease(bounds), bounds)
+}
+
+/// Checks that a bare majority has at most one candidate. Only the number of voters in `bounds` limits the search.
+pub fn check_pre_votes(bounds: Bounds) -> Outcome {
+    search(pre_votes::PreVotes(bounds), bounds)
 }
 
 /// Checks that a fenced pod never runs once it has been replaced.

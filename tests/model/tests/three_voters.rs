@@ -1,8 +1,8 @@
 //! Checks the models exhaustively for three voters, and that each rule is needed.
 
 use model::{
-    Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_promises,
-    check_reads, check_restores,
+    Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_pre_votes,
+    check_promises, check_reads, check_restores,
 };
 
 /// Some rules matter only after two faults. `make acceptance` does the whole search with that many, which takes minutes.
@@ -32,6 +32,12 @@ fn reads_are_current_only_with_every_rule() {
 #[test]
 fn lease_is_exclusive_only_with_every_rule() {
     check(check_lease, Bounds { voters: 3, terms: 2, faults: 2, without: None, time: None }, &Rule::LEASE);
+}
+
+#[test]
+fn vote_splits_unless_a_rival_goes_first() {
+    let bounds = Bounds { voters: 3, terms: 1, faults: 0, without: None, time: None };
+    check(check_pre_votes, bounds, &[Rule::RivalGoesFirst]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! quorum, so this phase keeps one adverse condition in place. Under it, a quorum must serve within a bound, and
 //! store leases must last while they are renewed and expire when they are not.
 
+mod split_votes;
 mod thin_links;
 
 use std::time::Duration;
@@ -67,6 +68,7 @@ pub(crate) async fn run(
             net.set_config(NetConfig { delay: DISTANT_DELAY, late_one_in: 0, ..reliable });
             let quorum = lose_minority(cluster, &mut rng);
             check(cluster, &quorum, "a minority is lost and round trips take up to 500 ms").await?;
+            split_votes::run(cluster, &reliable, &mut rng).await?;
         }
         4 => {
             Event::LiveOnSlowDisks.hit();

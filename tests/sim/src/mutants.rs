@@ -9,7 +9,8 @@ use store_probes::Mutant;
 
 use crate::options::{SeedOptions, SimOptions};
 use crate::rules::{
-    CONVERGES, DETECTS_LOST_LOG, FENCES, FREES_QUOTA, KEEPS_RUNNING, MAKES_PROGRESS, THIN_LINKS,
+    CONVERGES, DETECTS_LOST_LOG, FENCES, FREES_QUOTA, KEEPS_RUNNING, MAKES_PROGRESS, ONE_CANDIDATE,
+    THIN_LINKS,
 };
 use crate::verdict::headline;
 use crate::{campaign, run_seeds};
@@ -24,7 +25,7 @@ const STORE_LEASES: &str = "store leases expire on time";
 const WATCHES: &str = "watches are ordered and gap-free";
 
 /// Each mutant, its rule, and text that the violation must contain if the rule can be broken in unrelated ways.
-const MUTANTS: [(Mutant, &str, &str); 28] = [
+const MUTANTS: [(Mutant, &str, &str); 29] = [
     (Mutant::AckBeforeFsync, LINEARIZABLE, ""),
     (Mutant::RecoverySkipsFsync, KEEPS_RUNNING, "WAL is corrupt"),
     (Mutant::RecoveryTrustsPageCache, KEEPS_RUNNING, "WAL is corrupt"),
@@ -48,6 +49,7 @@ const MUTANTS: [(Mutant, &str, &str); 28] = [
     (Mutant::TimeoutIgnoresSize, THIN_LINKS, ""),
     (Mutant::LeaseWithoutQuorum, LEADER_LEASES, ""),
     (Mutant::TimeoutIgnoresLatency, MAKES_PROGRESS, "round trips"),
+    (Mutant::RivalIgnored, ONE_CANDIDATE, ""),
     (Mutant::LapseResetsDeadlines, STORE_LEASES, "outlived"),
     (Mutant::SerialExpiry, STORE_LEASES, "outlived"),
     (Mutant::FollowerRevokesLeases, STORE_LEASES, "early"),

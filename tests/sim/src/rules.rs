@@ -8,6 +8,8 @@ pub(crate) const KEEPS_RUNNING: &str = "members stop only for a disk fault";
 pub(crate) const CONVERGES: &str = "the members converge";
 /// Every member of a connected quorum serves writes and linearizable reads.
 pub(crate) const MAKES_PROGRESS: &str = "a quorum makes progress";
+/// In a bare majority whose members all hear each other, only one member campaigns at a time.
+pub(crate) const ONE_CANDIDATE: &str = "a bare majority does not split its vote";
 /// A write over thin links takes little longer than its copies need, and one thin link delays nobody else.
 pub(crate) const THIN_LINKS: &str = "a thin link is only slow";
 /// A member whose newest WAL segment is gone reports that instead of starting.

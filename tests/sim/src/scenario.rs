@@ -143,15 +143,8 @@ async fn wait_for_compaction(cluster: &Cluster, revision: Revision) -> Result<()
 
 /// Starts every member, writes through each, and waits until all converge.
 async fn converge(cluster: &Cluster, watchers: &[Watcher]) -> Result<Revision, Finding> {
-    cluster.members().into_iter().for_each(|id| cluster.start(id));
-    let (mut retry, mut client) = (cluster.recovery(), Client::new(cluster));
-    for id in cluster.members() {
-        while !client.put_on(id).await {
-            if !retry.attempt().await {
-                return Err(cluster.violation(rules::CONVERGES, format!("member {id} accepts no writes")));
-            }
-        }
-    }
+    let mut retry = cluster.recovery();
+    workload::write_through_all(cluster, &mut retry).await?;
     while retry.attempt().await {
         if let Some(revision) = converged_revision(cluster, watchers).await {
             cluster.recorder.step(

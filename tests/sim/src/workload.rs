@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use checker::{Action, Condition, Kv, Outcome, Span, Write};
+use checker::{Action, Condition, Finding, Kv, Outcome, Span, Write};
 use futures::future::join_all;
 use store_api::{
     Author, Command, Compare, CompareTarget, Consistency, KeyRange, MemberId, Op, OpResult, Range,
@@ -13,7 +13,7 @@ use store_api::{
     WriteError,
 };
 
-use crate::cluster::{Cluster, REQUEST_TIMEOUT};
+use crate::cluster::{Cluster, REQUEST_TIMEOUT, Retry};
 use crate::coverage::Event;
 use crate::env::SimRng;
 use crate::parameters::VALUE_BYTES_LIMIT;
@@ -480,4 +480,18 @@ fn changes(result: &OpResult) -> bool {
         OpResult::Get(_) => false,
         OpResult::Txn { results, .. } => results.iter().any(changes),
     }
+}
+
+/// Starts the members that are down, and writes through every member before `retry` ends.
+pub(crate) async fn write_through_all(cluster: &Cluster, retry: &mut Retry<'_>) -> Result<(), Finding> {
+    cluster.members().into_iter().for_each(|id| cluster.start(id));
+    let mut client = Client::new(cluster);
+    for id in cluster.members() {
+        while !client.put_on(id).await {
+            if !retry.attempt().await {
+                return Err(cluster.violation(rules::CONVERGES, format!("member {id} accepts no writes")));
+            }
+        }
+    }
+    Ok(())
 }

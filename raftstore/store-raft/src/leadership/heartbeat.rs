@@ -292,5 +292,5 @@ fn check_poll<E: Env>(
         return Ok(());
     }
     let outranks = (poll.last, from) > (last, state.config.member.id);
-    state.election.timer.lock().answer_poll(now, sync_latency, outranks)
+    state.election.timer.lock().answer_poll(now, from, sync_latency, outranks)
 }
