@@ -28,8 +28,7 @@ pub(super) async fn run(cluster: &Cluster, fast: &NetConfig, rng: &mut SimRng) -
     for _ in 0..ROUNDS {
         net.heal();
         net.set_config(fast.clone());
-        cluster.members().into_iter().for_each(|id| cluster.world().resume(id));
-        workload::write_through_all(cluster, &mut cluster.recovery()).await?;
+        catch_up(cluster).await?;
         net.set_config(distant.clone());
         let quorum = lose_minority(cluster, rng);
         let service =
@@ -40,6 +39,20 @@ pub(super) async fn run(cluster: &Cluster, fast: &NetConfig, rng: &mut SimRng) -
         }
     }
     Ok(())
+}
+
+/// Brings all members back, and waits until none of them could need a snapshot.
+async fn catch_up(cluster: &Cluster) -> Result<(), Finding> {
+    let (all, mut retry) = (cluster.members(), cluster.recovery());
+    all.iter().for_each(|id| cluster.world().resume(*id));
+    workload::write_through_all(cluster, &mut retry).await?;
+    let applied = |id: &MemberId| cluster.handle(*id).map(|store| store.status().applied);
+    while retry.attempt().await {
+        if all.iter().all(|id| applied(id) == applied(&all[0])) {
+            return Ok(());
+        }
+    }
+    Err(cluster.violation(rules::CONVERGES, "members lag behind".to_owned()))
 }
 
 async fn await_split_vote(cluster: &Cluster, quorum: &[MemberId]) -> Finding {
