@@ -78,6 +78,8 @@ struct Inner {
     /// The revision and the cumulative superseded bytes at which [`Archive::take_overdue`] last looked at the backlog.
     checkpoint: (Revision, u64),
     damaged: Option<String>,
+    /// The revision up to which a rebuild must refill the history. It outlasts an attempt that fails.
+    missing: Revision,
     closed: bool,
 }
 
@@ -294,12 +296,19 @@ impl Archive {
             inner.blocks.clear();
             inner.cache.clear();
             inner.incoming_lost = true;
-            let missing = inner.current.moved;
+            inner.missing = inner.missing.max(inner.current.moved);
             inner.current.reset();
-            missing
+            inner.missing
         };
         self.history.clear().await?;
         Ok(missing)
+    }
+
+    /// Records that a rebuild cannot restore the values superseded before `compacted`, because its snapshot lacks them.
+    /// Reading one then fails with [`HistoryError::Gone`], even from a pinned view, instead of causing another rebuild.
+    pub fn abandon_below(&self, compacted: Revision) {
+        let mut inner = self.inner();
+        inner.floor = inner.floor.max(compacted);
     }
 
     /// Ends a rebuild and wakes the waiting readers. Returns `false`, and leaves the history marked as
@@ -311,6 +320,7 @@ impl Archive {
             let complete = scanned >= missing && pending_bytes == 0;
             if complete {
                 inner.damaged = None;
+                inner.missing = Revision(0);
             }
             // Resume from the point where the current state's values are still resident.
             let moved = moved.min(missing);

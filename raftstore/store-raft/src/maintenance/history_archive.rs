@@ -168,6 +168,7 @@ async fn rebuild<E: Env>(state: &ReplicaState<E>) -> io::Result<bool> {
         None => None,
     };
     let mut replay = replay_from(state, found);
+    archive.abandon_below(replay.view().compacted());
     let log = LogStore::new(state.storage.log.clone(), Arc::default());
     while replay.view().revision() < missing {
         if state.stop_reason().is_some() {
@@ -179,7 +180,16 @@ async fn rebuild<E: Env>(state: &ReplicaState<E>) -> io::Result<bool> {
             return Err(io::Error::other(format!("log entry {next} is missing")));
         }
         for entry in entries {
+            let before = replay.view();
+            // Later entries are not needed, and may not be committed.
+            if before.revision() >= missing {
+                break;
+            }
             replay.apply_one(entry)?;
+            // An older view, such as that of a snapshot in progress, may still need what a compaction removes.
+            if replay.view().compacted() > before.compacted() {
+                archive.refill(&before).await.map_err(failed)?;
+            }
         }
         archive.refill(&replay.view()).await.map_err(failed)?;
     }
