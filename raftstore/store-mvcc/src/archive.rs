@@ -91,6 +91,8 @@ struct Cursor {
     /// The revision up to which resident values are counted in `pending_bytes`.
     scanned: Revision,
     pending_bytes: u64,
+    /// The compacted revision when that count began.
+    compacted: Revision,
     /// Incremented on every reset, to detect stale work.
     epoch: u64,
 }
@@ -316,7 +318,7 @@ impl Archive {
     pub fn finish_rebuild(&self, missing: Revision) -> bool {
         let complete = {
             let mut inner = self.inner();
-            let Cursor { moved, scanned, pending_bytes, epoch } = inner.current;
+            let Cursor { moved, scanned, pending_bytes, epoch, .. } = inner.current;
             let complete = scanned >= missing && pending_bytes == 0;
             if complete {
                 inner.damaged = None;
@@ -324,7 +326,7 @@ impl Archive {
             }
             // Resume from the point where the current state's values are still resident.
             let moved = moved.min(missing);
-            inner.current = Cursor { moved, scanned: moved, pending_bytes: 0, epoch: epoch + 1 };
+            inner.current = Cursor { moved, scanned: moved, epoch: epoch + 1, ..Cursor::default() };
             complete
         };
         if complete {

@@ -46,7 +46,7 @@ impl Archive {
     /// [`HistoryError::Damaged`] means that the history does not match the state: see
     /// [`Archive::begin_rebuild`]. Other errors change nothing, and the call can be retried.
     pub async fn advance(&self, view: View) -> Result<bool, HistoryError> {
-        self.advance_with_budget(Target::Current, view, self.config.resident_bytes).await
+        self.advance_with_budget(view, self.config.resident_bytes).await
     }
 
     /// Calls [`Archive::advance`] with the latest view, unless the history is being rebuilt. Calls may overlap.
@@ -78,14 +78,19 @@ impl Archive {
         Ok(())
     }
 
-    /// Does the same as [`Archive::advance`] for the incoming state.
+    /// Does the same as [`Archive::advance`] for the incoming state, unless the history is being rebuilt. A
+    /// rebuild could not append its own blocks after later ones.
     pub async fn advance_incoming(&self, view: View) -> Result<bool, HistoryError> {
-        self.advance_with_budget(Target::Incoming, view, self.config.resident_bytes).await
+        let _guard = self.moving.lock().await;
+        if self.damaged().is_some() {
+            return Ok(false);
+        }
+        self.move_batch(Target::Incoming, view, self.config.resident_bytes).await
     }
 
     /// Moves all old values of a scratch state into the history, during a rebuild.
     pub async fn refill(&self, view: &View) -> Result<(), HistoryError> {
-        while self.advance_with_budget(Target::Current, view.clone(), 0).await? {}
+        while self.advance_with_budget(view.clone(), 0).await? {}
         Ok(())
     }
 
@@ -97,14 +102,9 @@ impl Archive {
         Pin { archive: Arc::clone(self), revision }
     }
 
-    async fn advance_with_budget(
-        &self,
-        target: Target,
-        view: View,
-        resident_bytes: u64,
-    ) -> Result<bool, HistoryError> {
+    async fn advance_with_budget(&self, view: View, resident_bytes: u64) -> Result<bool, HistoryError> {
         let _guard = self.moving.lock().await;
-        self.move_batch(target, view, resident_bytes).await
+        self.move_batch(Target::Current, view, resident_bytes).await
     }
 
     /// Clears a history that begins far after `view`, so that the values in between can be moved to it.
@@ -210,7 +210,7 @@ impl Archive {
             if cursor.epoch != epoch {
                 return Ok(Some(true));
             }
-            *cursor = Cursor { moved: block.last, scanned: block.last, pending_bytes: 0, epoch };
+            *cursor = Cursor { moved: block.last, scanned: block.last, pending_bytes: 0, ..*cursor };
         }
         Ok(Some(true))
     }
@@ -221,6 +221,15 @@ impl Archive {
         let (epoch, from) = {
             let mut inner = self.inner();
             let cursor = inner.cursor(target);
+            // A compaction may have removed counted values, which will then never be moved.
+            if view.compacted() > cursor.compacted.max(cursor.moved) {
+                *cursor = Cursor {
+                    scanned: cursor.moved,
+                    pending_bytes: 0,
+                    compacted: view.compacted(),
+                    ..*cursor
+                };
+            }
             cursor.scanned = cursor.scanned.max(cursor.moved);
             (cursor.epoch, cursor.scanned.next())
         };

@@ -277,3 +277,27 @@ fn replay_evicts_old_values_even_if_the_history_was_pruned_later() {
     assert!(matches!(replayed.view().range(&at(20)), Err(ReadError::Unavailable(_))), "still in memory");
     check_same(&replayed, &plain);
 }
+
+#[test]
+fn compacted_values_no_longer_count_toward_the_budget() {
+    let archive = open(Arc::new(MemoryHistory::default()));
+    let mut mvcc = Mvcc::with_archive(archive.clone());
+    for _ in 0..100 {
+        apply(&mut mvcc, &txn(vec![put("k", "v")])).expect("applied");
+        let revision = mvcc.revision();
+        apply(&mut mvcc, &Command::Compact { revision }).expect("compacted");
+        assert_eq!(block_on(archive.advance(mvcc.view())), Ok(false), "at revision {revision}");
+    }
+}
+
+#[test]
+fn incoming_state_is_archived_only_after_a_rebuild() {
+    let (archive, incoming, _) = pair(Arc::new(MemoryHistory::default()));
+    let missing = block_on(archive.begin_rebuild()).expect("cleared");
+    archive.begin_incoming();
+    block_on(archive.advance_incoming(incoming.view())).expect("skipped");
+    assert_eq!(archive.block_count(), 0);
+    assert!(archive.finish_rebuild(missing));
+    block_on(archive.advance_incoming(incoming.view())).expect("archived");
+    assert!(archive.block_count() > 0);
+}
