@@ -68,7 +68,7 @@ struct Inner {
     blocks: BTreeMap<Revision, BlockMark>,
     current: Cursor,
     incoming: Cursor,
-    /// Whether the history has been cleared since the incoming snapshot started.
+    /// Whether the history has been cleared since values of the incoming snapshot were moved to it.
     incoming_lost: bool,
     /// Values superseded before this revision have been pruned.
     floor: Revision,
@@ -297,7 +297,7 @@ impl Archive {
             inner.damaged.get_or_insert_with(|| "history does not match the state".to_owned());
             inner.blocks.clear();
             inner.cache.clear();
-            inner.incoming_lost = true;
+            inner.incoming_lost |= inner.incoming.moved > Revision(0);
             inner.missing = inner.missing.max(inner.current.moved);
             inner.current.reset();
             inner.missing

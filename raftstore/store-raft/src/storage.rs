@@ -41,6 +41,8 @@ pub(crate) struct Storage<E: Env> {
     pub(crate) latest_snapshot: LatestSnapshot,
     /// Set to request a snapshot ahead of schedule.
     pub(crate) snapshot_requested: AtomicBool,
+    /// Set during an attempt to rebuild the history database.
+    pub(crate) is_rebuilding: AtomicBool,
     pub(crate) reader: Reader,
     /// Write access to the MVCC state, for freeing compacted revisions.
     pub(crate) mvcc: SharedMvcc,
@@ -144,6 +146,7 @@ impl<E: Env> Storage<E> {
             snapshots,
             latest_snapshot,
             snapshot_requested: AtomicBool::new(false),
+            is_rebuilding: AtomicBool::new(false),
             reader,
             mvcc,
             archive,

@@ -78,11 +78,11 @@ impl Archive {
         Ok(())
     }
 
-    /// Does the same as [`Archive::advance`] for the incoming state, unless the history is being rebuilt. A
-    /// rebuild could not append its own blocks after later ones.
+    /// Does the same as [`Archive::advance`] for the incoming state, unless the history is being rebuilt or has lost
+    /// that state's earlier blocks. The missing blocks could not be appended after later ones.
     pub async fn advance_incoming(&self, view: View) -> Result<bool, HistoryError> {
         let _guard = self.moving.lock().await;
-        if self.damaged().is_some() {
+        if self.damaged().is_some() || !self.is_incoming_intact() {
             return Ok(false);
         }
         self.move_batch(Target::Incoming, view, self.config.resident_bytes).await

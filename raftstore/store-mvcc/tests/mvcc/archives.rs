@@ -172,6 +172,7 @@ fn incoming_state_is_archived_alongside_the_current_one() {
     check_same(&mvcc, &leader);
 
     archive.begin_incoming();
+    block_on(archive.advance_incoming(leader.view())).expect("adopt the blocks");
     block_on(archive.begin_rebuild()).expect("cleared");
     assert!(!archive.is_incoming_intact(), "its blocks were cleared");
 }
@@ -297,7 +298,22 @@ fn incoming_state_is_archived_only_after_a_rebuild() {
     archive.begin_incoming();
     block_on(archive.advance_incoming(incoming.view())).expect("skipped");
     assert_eq!(archive.block_count(), 0);
+    block_on(archive.begin_rebuild()).expect("a second attempt");
+    assert!(archive.is_incoming_intact(), "its values are still in memory");
     assert!(archive.finish_rebuild(missing));
     block_on(archive.advance_incoming(incoming.view())).expect("archived");
     assert!(archive.block_count() > 0);
+}
+
+#[test]
+fn incoming_state_leaves_no_gap_after_a_rebuild() {
+    let (archive, mut incoming, _) = pair(Arc::new(MemoryHistory::default()));
+    archive.begin_incoming();
+    block_on(archive.advance_incoming(incoming.view())).expect("archived");
+    assert!(archive.finish_rebuild(block_on(archive.begin_rebuild()).expect("cleared")));
+    for _ in 0..100 {
+        apply(&mut incoming, &txn(vec![put("k", "v")])).expect("applied");
+    }
+    block_on(archive.advance_incoming(incoming.view())).expect("skipped");
+    assert_eq!(archive.block_count(), 0);
 }

@@ -150,7 +150,7 @@ pub(crate) struct SnapshotChunk {
 pub(crate) enum SnapshotReply {
     /// The offset of the chunk to send next.
     Next(u64),
-    /// The receiver is still storing a chunk or installing the snapshot; poll by resending the chunk.
+    /// The receiver is storing a chunk, installing the snapshot or rebuilding its history; poll by resending the chunk.
     Installing,
     /// The snapshot was installed or is not needed. Carries the receiver's vote.
     Installed(VoteWire),

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use store_api::{LogIndex, Revision};
@@ -115,7 +116,10 @@ impl Archiver {
     }
 
     async fn repair<E: Env>(&mut self, state: &ReplicaState<E>) -> Duration {
-        match rebuild(state).await {
+        state.storage.is_rebuilding.store(true, Ordering::Relaxed);
+        let rebuilt = rebuild(state).await;
+        state.storage.is_rebuilding.store(false, Ordering::Relaxed);
+        match rebuilt {
             Ok(true) => STEP_PAUSE,
             Ok(false) => state.config.archive_interval,
             Err(error) => self.failed(HistoryError::Io(error.to_string())),

@@ -427,8 +427,17 @@ impl<E: Env> IncomingSnapshot<E> {
         self.received.bytes
     }
 
+    /// Fails if the transfer must start over, because values that it has archived are gone.
+    fn check_history(&self) -> io::Result<()> {
+        if !self.archive.is_incoming_intact() {
+            return Err(io::Error::other("history database was rebuilt during the snapshot transfer"));
+        }
+        Ok(())
+    }
+
     /// Appends the next chunk.
     pub(crate) async fn push(&mut self, data: Bytes) -> io::Result<()> {
+        self.check_history()?;
         self.reader.push(&data).map_err(io::Error::other)?;
         let offset = self.received.bytes;
         self.received.add(&data);
@@ -453,9 +462,7 @@ impl<E: Env> IncomingSnapshot<E> {
 
     /// Verifies and syncs the complete snapshot, which keeps its temporary name.
     pub(crate) async fn finish(self) -> io::Result<SnapshotData> {
-        if !self.archive.is_incoming_intact() {
-            return Err(io::Error::other("history database was rebuilt during the snapshot transfer"));
-        }
+        self.check_history()?;
         let restored = Restored::from_reader(self.reader)?;
         self.file.sync_data().await?;
         let file = SnapshotFile { path: self.temporary, sum: self.received, meta: restored.meta() };

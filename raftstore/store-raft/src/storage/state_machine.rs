@@ -451,10 +451,13 @@ impl<E: Env> RaftSnapshotBuilder<Config<E>> for Builder<E> {
             last_log_id: applied_log_id(self.view.applied()),
             last_membership: self.extra.membership.clone(),
         };
-        let file = self.write(&meta).await?;
+        let file = self.write(&meta).await.or_else(|error| {
+            // The history may have been rebuilt from a snapshot that arrived meanwhile, and lack this view's values.
+            self.latest_snapshot.get().filter(|file| file.meta.last_log_id > meta.last_log_id).ok_or(error)
+        })?;
         Probe::SnapshotBuilt.hit();
         self.latest_snapshot.offer(file.clone());
-        Ok(Snapshot { meta, snapshot: SnapshotData { file, received_state: None } })
+        Ok(Snapshot { meta: file.meta.clone(), snapshot: SnapshotData { file, received_state: None } })
     }
 }
 

@@ -2,6 +2,7 @@
 //! complete snapshot to openraft.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -57,6 +58,10 @@ impl<E: Env> SnapshotReceiver<E> {
         let Ok(mut incoming) = self.incoming.clone().try_lock_owned() else {
             return Ok(SnapshotReply::Installing);
         };
+        // Old values cannot be archived during a rebuild, and those of a snapshot may not fit in memory.
+        if state.storage.is_rebuilding.load(Ordering::Relaxed) {
+            return Ok(SnapshotReply::Installing);
+        }
         // Work in a separate task, so that a canceled call neither loses the transfer nor leaves an
         // installation half done.
         let state = state.clone();
