@@ -1,6 +1,7 @@
 //! The `/attach` endpoint (`kubectl attach`): proxies between the client's WebSocket channels and the SPDY
 //! streams of containerd's CRI streaming server, including the close of stdin.
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,10 +13,10 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use k8s_cri::v1::AttachRequest;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use transport::{Body, BoxError};
 
-use crate::server::channels::{self, Received, STDERR, STDOUT, Upgrading};
+use crate::server::channels::{self, Received, STDERR, STDOUT, Sender, Upgrading};
 use crate::server::query::Query;
 use crate::server::response::HttpError;
 use crate::server::spdy::{self, Decoder, Encoder, Frame};
@@ -77,33 +78,52 @@ pub(crate) async fn handle(
 /// Connects the client to the runtime's streaming server at `url`.
 pub(super) async fn bridge(upgrading: Upgrading, url: String, options: StreamOptions) {
     let Ok((mut sender, mut receiver)) = upgrading.done().await else { return };
-    let mut backend = match Backend::open(&url, options).await {
-        Ok(backend) => backend,
-        Err(error) => {
-            let message = format!("error attaching to container: {error}");
-            sender.finish(&channels::failure_status(&message)).await;
-            return;
+    let (mut backend, mut input) = match Backend::open(&url, options).await {
+        Ok(halves) => halves,
+        Err(error) => return receiver.linger(sender.finish(&failure(error))).await,
+    };
+    // The directions are independent, because a process may not read its input until its output has been taken.
+    let feed = async {
+        while let Some(received) = receiver.next().await {
+            if let Some(frame) = input_frame(received, options) {
+                // If the runtime has stopped reading, its output and status may still be on their way.
+                let _ = send(&mut input, &frame).await;
+            }
         }
     };
-    loop {
-        tokio::select! {
-            received = receiver.next() => {
-                let Some(received) = received else { return };
-                if !backend.forward(received).await {
-                    return;
-                }
-            }
-            event = backend.next() => match event {
-                Some(Event::Output { channel, data }) => {
-                    if !sender.send(channel, &data).await {
-                        return;
-                    }
-                }
-                Some(Event::Ended(status)) => return sender.finish(&status).await,
-                None => return sender.finish(&channels::exit_status(0)).await,
-            },
-        }
+    let status = tokio::select! {
+        () = feed => None,
+        status = backend.deliver(&mut sender) => status,
+    };
+    drop((backend, input));
+    if let Some(status) = status {
+        receiver.linger(sender.finish(&status)).await;
     }
+}
+
+fn failure(cause: impl Display) -> Value {
+    channels::failure_status(&format!("error attaching to container: {cause}"))
+}
+
+/// Encodes a client's message, unless the client did not request its stream.
+fn input_frame(received: Received, options: StreamOptions) -> Option<Bytes> {
+    match received {
+        Received::Stdin(data) if options.stdin => Some(spdy::data(STDIN_STREAM, &data, false)),
+        Received::StdinClosed if options.stdin => Some(spdy::data(STDIN_STREAM, b"", true)),
+        Received::Resize { width, height } if options.tty => {
+            let size = serde_json::json!({ "Width": width, "Height": height });
+            Some(spdy::data(RESIZE_STREAM, size.to_string().as_bytes(), false))
+        }
+        _ => None,
+    }
+}
+
+/// The sending half of a SPDY connection to containerd's streaming server.
+type Input = WriteHalf<TokioIo<Upgraded>>;
+
+async fn send(input: &mut Input, frame: &[u8]) -> std::io::Result<()> {
+    input.write_all(frame).await?;
+    input.flush().await
 }
 
 /// An event from containerd.
@@ -112,18 +132,16 @@ enum Event {
     Ended(Value),
 }
 
-/// A SPDY connection to containerd's streaming server.
+/// The receiving half of a SPDY connection to containerd's streaming server.
 struct Backend {
-    connection: TokioIo<Upgraded>,
+    connection: ReadHalf<TokioIo<Upgraded>>,
     decoder: Decoder,
-    options: StreamOptions,
     status: Vec<u8>,
 }
 
 impl Backend {
-    async fn open(url: &str, options: StreamOptions) -> Result<Backend, BoxError> {
-        let connection = TokioIo::new(dial(url).await?);
-        let mut backend = Backend { connection, decoder: Decoder::new(), options, status: Vec::new() };
+    async fn open(url: &str, options: StreamOptions) -> Result<(Backend, Input), BoxError> {
+        let (connection, mut input) = tokio::io::split(TokioIo::new(dial(url).await?));
         let mut encoder = Encoder::new()?;
         for (is_requested, stream, kind) in [
             (true, ERROR_STREAM, "error"),
@@ -133,33 +151,28 @@ impl Backend {
             (options.tty, RESIZE_STREAM, "resize"),
         ] {
             if is_requested {
-                backend.send(&encoder.open(stream, &[("streamtype", kind)])?).await?;
+                send(&mut input, &encoder.open(stream, &[("streamtype", kind)])?).await?;
             }
         }
-        Ok(backend)
+        Ok((Backend { connection, decoder: Decoder::new(), status: Vec::new() }, input))
     }
 
-    async fn send(&mut self, frame: &[u8]) -> std::io::Result<()> {
-        self.connection.write_all(frame).await?;
-        self.connection.flush().await
-    }
-
-    /// Forwards a client message. Returns false if containerd has closed the connection.
-    async fn forward(&mut self, received: Received) -> bool {
-        let frame = match received {
-            Received::Stdin(data) if self.options.stdin => spdy::data(STDIN_STREAM, &data, false),
-            Received::StdinClosed if self.options.stdin => spdy::data(STDIN_STREAM, b"", true),
-            Received::Resize { width, height } if self.options.tty => {
-                let size = serde_json::json!({ "Width": width, "Height": height });
-                spdy::data(RESIZE_STREAM, size.to_string().as_bytes(), false)
+    /// Sends all output to the client. Returns the final status, or `None` if the client has disconnected.
+    async fn deliver(&mut self, sender: &mut Sender) -> Option<Value> {
+        loop {
+            match self.next().await {
+                Some(Event::Output { channel, data }) => {
+                    if !sender.send(channel, &data).await {
+                        return None;
+                    }
+                }
+                Some(Event::Ended(status)) => return Some(status),
+                None => return Some(failure("the runtime closed the connection without a status")),
             }
-            // The client did not request this stream.
-            _ => return true,
-        };
-        self.send(&frame).await.is_ok()
+        }
     }
 
-    /// Returns the next event, or `None` if containerd has closed the connection. Cancel safe.
+    /// Returns the next event, or `None` if containerd has closed the connection.
     async fn next(&mut self) -> Option<Event> {
         loop {
             match self.decoder.next() {
@@ -173,10 +186,7 @@ impl Backend {
                     let count = self.connection.read(&mut buffer).await.ok().filter(|count| *count > 0)?;
                     self.decoder.feed(&buffer[..count]);
                 }
-                Err(error) => {
-                    let message = format!("error attaching to container: {error}");
-                    return Some(Event::Ended(channels::failure_status(&message)));
-                }
+                Err(error) => return Some(Event::Ended(failure(error))),
             }
         }
     }

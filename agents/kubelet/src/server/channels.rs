@@ -3,6 +3,8 @@
 //! The first byte of each message selects the channel. Version 5 adds a close message (255, channel), which
 //! is used to close stdin.
 
+use std::time::Duration;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -35,6 +37,8 @@ const OLDEST: [&str; 2] = ["channel.k8s.io", "base64.channel.k8s.io"];
 pub(crate) const PLAIN: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];
 /// Size of the channel number with which a message begins.
 pub(super) const CHANNEL_BYTES: usize = 1;
+/// The time that a client has to read the output that is in transit when a session ends.
+const LINGER_MAX: Duration = Duration::from_secs(60);
 
 /// How a subprotocol carries a channel's data in a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -208,6 +212,19 @@ fn status_payload(protocol: &str, status: &Value) -> Option<String> {
 }
 
 impl Receiver {
+    /// Discards input while `closing` sends the last output, and then until the client disconnects (RFC 6455, section
+    /// 7.1.1). A closed socket would answer even a ping with a reset, which destroys the output that is still in transit.
+    pub(crate) async fn linger(mut self, closing: impl Future<Output = ()>) {
+        let limit = async {
+            closing.await;
+            tokio::time::sleep(LINGER_MAX).await;
+        };
+        tokio::select! {
+            () = limit => {}
+            () = async { while self.0.next().await.is_some() {} } => {}
+        }
+    }
+
     /// Returns the next recognized message, or `None` if the client has disconnected.
     pub(crate) async fn next(&mut self) -> Option<Received> {
         loop {

@@ -72,13 +72,13 @@ async fn run(upgrading: Upgrading, cri: RemoteRuntime, dir: PathBuf, command: Ex
         Ok(process) => stream_io(process, sender, receiver).await,
         Err(error) => {
             let message = format!("error executing command in container: {error}");
-            sender.finish(&channels::failure_status(&message)).await;
+            receiver.linger(sender.finish(&channels::failure_status(&message))).await;
         }
     }
 }
 
 /// Streams I/O until the command exits. Kills the command if the client disconnects first.
-async fn stream_io(process: Process, sender: Sender, receiver: Receiver) {
+async fn stream_io(process: Process, sender: Sender, mut receiver: Receiver) {
     let Process { handle, stdin, stdout, stderr } = process;
     let (chunks, queue) = mpsc::channel::<(u8, Bytes)>(CHUNKS_MAX);
     let exited = CancellationToken::new();
@@ -88,29 +88,28 @@ async fn stream_io(process: Process, sender: Sender, receiver: Receiver) {
     tokio::pin!(work);
     let output = deliver(sender, queue);
     tokio::pin!(output);
-    let input = feed(receiver, stdin, &handle);
-    tokio::pin!(input);
     let ended = tokio::select! {
         ended = &mut work => Some(ended),
         // The queue is still open, so the client must have disconnected.
         _ = &mut output => None,
-        () = &mut input => None,
+        () = feed(&mut receiver, stdin, &handle) => None,
     };
-    match ended {
-        Some(exit) => {
-            let status = match exit {
-                Ok(code) => channels::exit_status(code),
-                Err(error) => channels::failure_status(&error.to_string()),
-            };
-            // Flush the queued output before sending the status.
-            drop(chunks);
-            if let Some(sender) = output.await {
-                sender.finish(&status).await;
-            }
+    let status = match ended {
+        Some(Ok(code)) => channels::exit_status(code),
+        Some(Err(error)) => channels::failure_status(&error.to_string()),
+        None => {
+            handle.kill().await;
+            return handle.delete().await;
         }
-        None => handle.kill().await,
-    }
-    handle.delete().await;
+    };
+    // Flush the queued output before sending the status.
+    drop(chunks);
+    let closing = async {
+        if let Some(sender) = output.await {
+            sender.finish(&status).await;
+        }
+    };
+    tokio::join!(receiver.linger(closing), handle.delete());
 }
 
 /// Returns the exit code once the outputs have been drained. Cancels `exited` when the command exits.
@@ -171,7 +170,7 @@ async fn deliver(mut sender: Sender, mut queue: mpsc::Receiver<(u8, Bytes)>) -> 
 }
 
 /// Forwards the client's stdin and resize messages until it disconnects.
-async fn feed(mut receiver: Receiver, mut stdin: Option<pipe::Sender>, handle: &ProcessHandle) {
+async fn feed(receiver: &mut Receiver, mut stdin: Option<pipe::Sender>, handle: &ProcessHandle) {
     while let Some(received) = receiver.next().await {
         match received {
             Received::Stdin(data) => {

@@ -157,7 +157,8 @@ impl Reader {
             let mut data = Vec::new();
             payload.read(&mut self.from, PIECE_BYTES, &mut data).await?;
             match control {
-                Control::Ping => self.replies.send(Frame::pong(data)).await.map_err(io::Error::other)?,
+                // After our close frame, a ping gets no answer, but reading goes on.
+                Control::Ping => drop(self.replies.send(Frame::pong(data)).await),
                 Control::Pong => {}
                 Control::Close | Control::Reserved(_) => {
                     tokio::time::timeout(CLOSE_TIMEOUT, close(&self.replies)).await?;

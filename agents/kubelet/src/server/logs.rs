@@ -138,7 +138,7 @@ async fn send_messages(upgrading: Upgrading, mut log: mpsc::Receiver<io::Result<
         tokio::select! {
             chunk = log.recv() => {
                 // The log has ended or reading failed.
-                let Some(Ok(chunk)) = chunk else { return sender.close().await };
+                let Some(Ok(chunk)) = chunk else { return receiver.linger(sender.close()).await };
                 if !sender.send_plain(chunk).await {
                     return;
                 }

@@ -1,6 +1,7 @@
 //! Kubelet features as seen through kubectl: port forwarding, ephemeral containers, metrics, eviction, static
 //! pods and resize.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -18,6 +19,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "kubelet::port_forward_with_kubectl_1_32", run: || ports_are_forwarded("1.32") },
     Scenario { name: "kubelet::ephemeral_debug_container", run: ephemeral_debug_container },
     Scenario { name: "kubelet::stdin_is_attached", run: stdin_is_attached },
+    Scenario { name: "kubelet::slow_reader_gets_all_output", run: slow_reader_gets_all_output },
     Scenario { name: "kubelet::volumes_and_host_port", run: volumes_and_host_port },
     Scenario { name: "kubelet::top_shows_nodes_and_pods", run: top_shows_nodes_and_pods },
     Scenario { name: "kubelet::empty_dir_over_limit_is_evicted", run: empty_dir_over_limit_is_evicted },
@@ -158,6 +160,37 @@ fn stdin_is_attached() -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// The client sends input that the command never reads, and takes the output slowly. Neither the blocked input nor
+/// the input that arrives after the command's exit may cost it any output.
+fn slow_reader_gets_all_output() -> Result<()> {
+    const OUTPUT_BYTES: u64 = 8_000_000;
+    let cluster = shared()?;
+    let kubectl = create_namespace(&cluster.kubectl()?, "slow-reader")?;
+    let script = format!("head -c 1 >/dev/null; sleep 1; head -c {OUTPUT_BYTES} /dev/zero");
+    let container = json!({"name": "c", "image": cluster.registry()?, "stdin": true,
+        "command": ["sh", "-c", format!("{script}; sleep 3600")]});
+    let spec = json!({"containers": [container], "terminationGracePeriodSeconds": 0});
+    kubectl.apply(
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}).to_string(),
+    )?;
+    kubectl.ok(&["wait", "--for=condition=Ready", "--timeout=90s", "pod/p"])?;
+    let mut received = Vec::new();
+    for args in [&["exec", "-i", "p", "--", "sh", "-c", &script][..], &["attach", "-iq", "p"]] {
+        let mut client =
+            kubectl.command(args).stdin(File::open("/dev/zero")?).stdout(Stdio::piped()).spawn()?;
+        let mut output = client.stdout.take().context("no output")?.take(OUTPUT_BYTES);
+        // kubectl gives up on a stalled session after a minute.
+        while output.read(&mut vec![0; 64 << 10])? > 0 {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        received.push(OUTPUT_BYTES - output.limit());
+        client.kill()?;
+        client.wait()?;
+    }
+    ensure!(received == [OUTPUT_BYTES; 2], "exec and attach delivered {received:?} of {OUTPUT_BYTES} bytes");
+    kubectl.ok(&["delete", "pod", "p", "--wait=false"]).map(drop)
 }
 
 /// A pod writes the contents of its projected and memory volumes to a subPath of a local volume and serves
