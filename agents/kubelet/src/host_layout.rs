@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::cgroups;
 use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::{CgroupDriver, Containerd, DEVICE_PLUGINS_DIR, KubeletConfig, PodNetwork};
+use crate::tree::paths_in;
 use crate::volumes::host_path::UPSTREAM_ROOT_DIR;
 
 /// The directory of the first of [`SOCKETS`]. Its lock makes a worker the host's only one.
@@ -271,10 +272,6 @@ fn link_plugins(from: &Path, to: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-fn paths_in(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn claim_kubepods(config: &KubeletConfig) -> io::Result<File> {

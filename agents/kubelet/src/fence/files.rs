@@ -12,6 +12,8 @@ use fencing::{Permit, Tenure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::tree::if_present;
+
 const ORDERS: &str = "orders.json";
 const TENURE: &str = "tenure.json";
 const HEARTBEAT: &str = "heartbeat.json";
@@ -132,11 +134,8 @@ pub(super) fn failed_to(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> io
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    match fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed_to("read", path)(error)),
-    }
+    let value = fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    if_present(value).map_err(failed_to("read", path))
 }
 
 fn replace(path: &Path, value: &impl Serialize) -> io::Result<()> {
@@ -146,8 +145,5 @@ fn replace(path: &Path, value: &impl Serialize) -> io::Result<()> {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed_to("remove", path)(error)),
-        _ => Ok(()),
-    }
+    if_present(fs::remove_file(path)).map(drop).map_err(failed_to("remove", path))
 }
