@@ -275,6 +275,9 @@ async fn measure(load: &Load<'_>, options: &Options, row: &mut Row, narrate: &dy
                 row.graceful.push(outage);
             }
             row.graceful_failures += load.failures().await;
+            if let Some(failure) = &load.log.lock().first_failure {
+                narrate(&format!("while member {} restarted, {failure}", member + 1));
+            }
             load.settle().await;
         }
     }
@@ -350,6 +353,8 @@ struct Log {
     pending: Vec<Instant>,
     /// The member that is being restarted.
     avoided: Option<usize>,
+    /// A description of the first write that has failed since the last [`Load::settle`].
+    first_failure: Option<String>,
 }
 
 /// The clients of one cluster. They stop on drop.
@@ -373,6 +378,17 @@ async fn write_steadily(clients: Vec<Etcd>, log: Arc<Mutex<Log>>) {
                 timeout(WRITE_TIMEOUT, Box::pin(kv.put(format!("load-{member}"), [b'x'; 256], None))).await;
             let is_acknowledged = matches!(response, Ok(Ok(_)));
             let mut log = log.lock();
+            if !is_acknowledged && !is_probe && log.first_failure.is_none() {
+                let error = response
+                    .ok()
+                    .and_then(Result::err)
+                    .map_or("no response".to_owned(), |error| error.to_string());
+                log.first_failure = Some(format!(
+                    "a write to member {} failed after {:.1?}: {error}",
+                    member + 1,
+                    called.elapsed()
+                ));
+            }
             log.pending.retain(|pending| *pending != called);
             log.writes.push(Write { member, called, returned: Instant::now(), is_acknowledged, is_probe });
         });
@@ -447,6 +463,7 @@ impl Load<'_> {
         sleep(CALM).await;
         self.drain().await;
         self.log.lock().writes.clear();
+        self.log.lock().first_failure = None;
     }
 }
 
