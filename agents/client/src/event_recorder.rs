@@ -176,7 +176,9 @@ impl Recorder {
         let state = tracked.get_mut(key)?;
         state.count += 1;
         state.last = now;
-        let limited_until = state.limited_until.max(now) + WRITE_INTERVAL;
+        // The upper bound applies only if the clock has moved back.
+        state.limited_until = state.limited_until.clamp(now, now + WRITE_BURST);
+        let limited_until = state.limited_until + WRITE_INTERVAL;
         let is_due = now.duration_until(limited_until) <= WRITE_BURST;
         if is_due {
             state.limited_until = limited_until;
@@ -261,13 +263,14 @@ mod tests {
         let at = |second: i64| Timestamp::from_second(second).expect("a time");
         recorder.track(EventKey::default(), "event".to_owned(), at(0));
         // Repeat the event every ten seconds for two hours.
-        let written = |second: &i64| {
+        let is_written = |second: &i64| {
             recorder.count_repeat(&EventKey::default(), at(*second)).is_some_and(|event| event.2)
         };
-        let written: Vec<i64> = (10..7200).step_by(10).filter(written).collect();
+        let written: Vec<i64> = (10..7200).step_by(10).filter(is_written).collect();
         assert_eq!(written[..24], (10..250).step_by(10).collect::<Vec<i64>>());
         assert_eq!(written[24..27], [300, 600, 900]);
         assert_eq!(recorder.count_repeat(&EventKey::default(), at(7200)).map(|event| event.1), Some(721));
+        assert_eq!([0, 300].each_ref().map(is_written), [false, true], "the clock has moved back");
     }
 
     #[tokio::test]

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
+use crate::util::future_times::FutureTimes;
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, mark_disrupted, node_name};
 
@@ -24,6 +25,7 @@ struct TaintEvictionController {
     /// Each node's taints, with a missing `timeAdded` set to when the taint was first observed. A leader
     /// change resets these times, which can only delay an eviction.
     seen: Mutex<BTreeMap<ObjectKey, Vec<Taint>>>,
+    future_times: FutureTimes,
 }
 
 /// Creates the taint eviction controller. Keys identify nodes.
@@ -48,7 +50,12 @@ pub fn controller(informers: &Informers) -> Runnable {
             queue.add(key);
         }
     });
-    builder.build(TaintEvictionController { nodes, pods, seen: Mutex::default() })
+    builder.build(TaintEvictionController {
+        nodes,
+        pods,
+        seen: Mutex::default(),
+        future_times: FutureTimes::default(),
+    })
 }
 
 /// Returns the node's `NoExecute` taints, filling in a missing `timeAdded` from `seen` or with `now`.
@@ -84,15 +91,15 @@ impl Controller for TaintEvictionController {
         drop(seen);
         let mut pods = lookup::pods_on_node(&self.pods, &key.name);
         pods.retain(|pod| node_name(pod) == key.name && !is_terminating(pod) && !is_finished(pod));
-        plan(&taints, &pods, now)
+        plan(&taints, &pods, &self.future_times, now)
     }
 }
 
 /// Evicts the pods that are due, and requeues for the next one.
-pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], now: Timestamp) -> Plan {
+pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], future_times: &FutureTimes, now: Timestamp) -> Plan {
     let mut planned = Plan::default();
     for pod in pods {
-        let Some(at) = eviction_time(pod, taints) else { continue };
+        let Some(at) = eviction_time(pod, taints, future_times, now) else { continue };
         if at <= now {
             let event = format!("Marking for deletion Pod {}", ObjectKey::of(pod.as_ref()));
             planned.actions.push(Action::normal(pod.as_ref(), "TaintManagerEviction", event));
@@ -108,7 +115,7 @@ pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], now: Timestamp) -> Plan {
 }
 
 /// Returns when the pod must be evicted, or `None` if it tolerates all taints indefinitely.
-fn eviction_time(pod: &Pod, taints: &[Taint]) -> Option<Timestamp> {
+fn eviction_time(pod: &Pod, taints: &[Taint], future: &FutureTimes, now: Timestamp) -> Option<Timestamp> {
     let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     let created = pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::MIN, |Time(at)| *at);
     let mut first: Option<Timestamp> = None;
@@ -117,7 +124,8 @@ fn eviction_time(pod: &Pod, taints: &[Taint]) -> Option<Timestamp> {
         let Some(toleration) = tolerations.iter().find(|toleration| tolerates(toleration, taint)) else {
             return Some(Timestamp::MIN);
         };
-        let since = taint.time_added.as_ref().map_or(created, |Time(at)| created.max(*at));
+        let added = taint.time_added.as_ref().map_or(created, |Time(at)| *at);
+        let since = future.correct(pod, created, now).max(future.correct(pod, added, now));
         if let Some(seconds) = toleration.toleration_seconds {
             let at = Timestamp::from_second(since.as_second().saturating_add(seconds.max(0)))
                 .unwrap_or(Timestamp::MAX);
@@ -132,7 +140,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::test_support::typed;
+    use crate::test_support::{at, typed};
 
     fn node(time_added: Option<&str>) -> Node {
         typed(json!({
@@ -146,7 +154,6 @@ mod tests {
 
     #[test]
     fn missing_time_added_defaults_to_first_observation() {
-        let at = |second| Timestamp::from_second(second).expect("valid timestamp");
         let since = |taints: &[Taint]| -> Vec<Option<i64>> {
             taints.iter().map(|taint| taint.time_added.as_ref().map(|Time(at)| at.as_second())).collect()
         };
@@ -157,6 +164,21 @@ mod tests {
         assert_eq!(since(&timestamped_taints(&node(None), &first, at(600))), [Some(500)]);
     }
 
+    #[test]
+    fn toleration_of_a_future_taint_or_pod_counts_from_first_observation() {
+        let (past, future) = ("1970-01-01T00:00:00Z", "1971-01-01T00:00:00Z");
+        for (created, added) in [(past, future), (future, past)] {
+            let pod = typed(json!({
+                "metadata": {"creationTimestamp": created},
+                "spec": {"tolerations": [{"operator": "Exists", "tolerationSeconds": 60}], "containers": []},
+            }));
+            let (pods, times) = ([pod], FutureTimes::default());
+            let taints = timestamped_taints(&node(Some(added)), &[], at(500));
+            let stays = |second| plan(&taints, &pods, &times, at(second)).actions.is_empty();
+            assert_eq!([500, 559, 560].map(stays), [true, true, false]);
+        }
+    }
+
     fn check(tolerations: Value, evicted: bool, again_seconds: Option<u64>) {
         let pod: Pod = typed(json!({
             "metadata": {"name": "p", "namespace": "ns", "uid": "p"},
@@ -164,7 +186,7 @@ mod tests {
         }));
         let now = Timestamp::from_second(110).expect("valid timestamp");
         let taints = timestamped_taints(&node(Some("1970-01-01T00:01:40Z")), &[], now);
-        let planned = plan(&taints, &[Arc::new(pod)], now);
+        let planned = plan(&taints, &[Arc::new(pod)], &FutureTimes::default(), now);
         let deletes = planned.actions.iter().any(|action| matches!(action, Action::Delete { .. }));
         assert_eq!((deletes, planned.requeue_after.map(|left| left.as_secs())), (evicted, again_seconds));
     }

@@ -2,6 +2,7 @@
 
 pub mod burst;
 pub mod condition;
+pub mod future_times;
 pub mod history;
 pub mod int_or_percent;
 pub mod lookup;

@@ -37,7 +37,7 @@ impl Attempts {
         }
         let delay = SCHEDULE.exact_delay(entry.failures);
         let until = after(since, delay);
-        (until > now).then_some((delay, until))
+        is_pending(until, now).then_some((delay, until))
     }
 
     /// Records an attempt at `now` and increases the delay.
@@ -57,8 +57,14 @@ impl Attempts {
 
 impl Entry {
     fn is_stale(&self, now: Timestamp) -> bool {
-        after(self.updated, SCHEDULE.max() * 2) <= now
+        now.duration_since(self.updated).unsigned_abs() >= SCHEDULE.max() * 2
     }
+}
+
+/// Returns whether a retry must still wait for `until`. A time beyond any delay was set by a clock that has since
+/// moved back.
+pub(crate) fn is_pending(until: Timestamp, now: Timestamp) -> bool {
+    now < until && until <= after(now, SCHEDULE.max() * 2)
 }
 
 /// Adds `duration` to `time`, saturating on overflow.
@@ -80,6 +86,14 @@ pub(crate) fn format_delay(delay: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn delay_ends_if_the_clock_moves_far_back() {
+        let (mut backoff, now) = (Attempts::default(), Timestamp::UNIX_EPOCH);
+        backoff.next("a", now);
+        let waits = |ahead| backoff.waiting("a", Timestamp::constant(ahead, 0), now).is_some();
+        assert_eq!([1, 3600].map(waits), [true, false]);
+    }
 
     #[test]
     fn delays_double_up_to_the_maximum_and_expire() {

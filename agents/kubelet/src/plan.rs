@@ -11,7 +11,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::{Container as Spec, ContainerRestartRule, Pod, PodSpec};
 use jiff::Timestamp;
 
-use crate::backoff::{after, format_delay};
+use crate::backoff::{after, format_delay, is_pending};
 use crate::plan::sync_state::SyncState;
 use crate::pod::ephemeral;
 use crate::pod::identity::{PodIdentity, container_hash};
@@ -338,7 +338,7 @@ impl Planner<'_> {
     fn resize(&self, sandbox: &str, plan: &mut Plan) -> bool {
         let Some(resize) = &self.sync_state.resize else { return false };
         if let Some((_, until)) = &resize.failed
-            && *until > self.now
+            && is_pending(*until, self.now)
         {
             plan.resync_by(*until);
             return false;
@@ -516,7 +516,7 @@ impl Planner<'_> {
 
     fn start(&self, spec: &Spec, kind: Kind, sandbox: &str, plan: &mut Plan) {
         if let Some((waiting, until)) = self.sync_state.blocked.get(&spec.name)
-            && *until > self.now
+            && is_pending(*until, self.now)
         {
             plan.waiting.insert(spec.name.clone(), waiting.clone());
             plan.resync_by(*until);

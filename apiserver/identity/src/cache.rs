@@ -1,5 +1,7 @@
 //! A bounded cache of webhook responses.
 
+use std::ops::Range;
+
 use component_base::Keep;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -18,8 +20,8 @@ impl Key {
     }
 }
 
-/// Values with their expiry.
-pub(crate) struct Cache<T>(component_base::Cache<Key, (Timestamp, T)>);
+/// Values with the period in which they are valid. It has a start, so that a clock that moves back does not prolong it.
+pub(crate) struct Cache<T>(component_base::Cache<Key, (Range<Timestamp>, T)>);
 
 impl<T: Clone> Cache<T> {
     pub(crate) fn new() -> Self {
@@ -27,13 +29,13 @@ impl<T: Clone> Cache<T> {
     }
 
     pub(crate) fn get(&self, key: Key, now: Timestamp) -> Option<T> {
-        let (expiry, value) = self.0.get(&key)?;
-        (now < expiry).then_some(value)
+        let (validity, value) = self.0.get(&key)?;
+        validity.contains(&now).then_some(value)
     }
 
     pub(crate) fn insert(&self, key: Key, value: T, now: Timestamp, ttl: SignedDuration) {
         if let Ok(expiry) = now.checked_add(ttl) {
-            self.0.insert(key, (expiry, value), 1);
+            self.0.insert(key, (now..expiry, value), 1);
         }
     }
 }

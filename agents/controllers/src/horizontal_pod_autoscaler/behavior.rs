@@ -24,8 +24,9 @@ pub struct History {
 }
 
 impl History {
-    /// Drops entries that are older than the longest window.
+    /// Drops entries that are older than the longest window. If the clock has moved back, later ones count from `now`.
     fn prune(&mut self, now: Timestamp) {
+        self.proposals.iter_mut().chain(&mut self.changes).for_each(|(at, _)| *at = now.min(*at));
         let is_recent = |at: &Timestamp| now.as_second() - at.as_second() <= WINDOW_MAX;
         self.proposals.retain(|(at, _)| is_recent(at));
         self.changes.retain(|(at, _)| is_recent(at));
@@ -251,6 +252,12 @@ mod tests {
                 history.record_scale(now, *current, *expected);
             }
         }
+    }
+
+    #[test]
+    fn stabilization_ends_after_the_clock_has_moved_back() {
+        let within = "DesiredWithinRange";
+        check(json!(null), &[(9000, 5, 5, 5, within), (0, 5, 3, 5, within), (301, 5, 3, 3, within)]);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use super::policy::{self, FailureEffect};
 use super::sync::JobSync;
 use crate::framework::action::Action;
 use crate::util::burst::Burst;
+use crate::util::future_times::FutureTimes;
 use crate::util::pod::{
     self, BURST_REPLICAS, condition, count_i32, deletion_order, is_active, is_terminating, phase,
 };
@@ -72,9 +73,19 @@ fn finished_at(pod: &Pod) -> Option<Timestamp> {
 /// Returns the remaining backoff after `failures` consecutive failures, the last at `since`.
 fn backoff_left(failures: u32, since: Option<Timestamp>, now: Timestamp) -> Option<Duration> {
     let delay = BACKOFF.exact_delay(failures);
-    let passed = now.duration_since(since?);
-    let passed = if passed.is_negative() { Duration::ZERO } else { passed.unsigned_abs() };
+    let passed = now.duration_since(since?).unsigned_abs();
     delay.checked_sub(passed).filter(|left| !left.is_zero())
+}
+
+/// The end of one pod. Terminations are ordered by time.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Termination {
+    /// The time from which the backoff counts.
+    at: Option<Timestamp>,
+    /// The time that the pod reports, which may lie in the future.
+    reported_at: Option<Timestamp>,
+    has_succeeded: bool,
+    pod_uid: Option<String>,
 }
 
 /// The most recent pod terminations of a Job. They are kept in memory because an evicted pod disappears as
@@ -82,8 +93,9 @@ fn backoff_left(failures: u32, since: Option<Timestamp>, now: Timestamp) -> Opti
 #[derive(Clone, Debug, Default)]
 pub struct BackoffRecord {
     job_uid: Option<String>,
-    /// (finish time, succeeded, pod UID), newest first.
-    last: Vec<(Option<Timestamp>, bool, Option<String>)>,
+    /// Newest first.
+    last: Vec<Termination>,
+    future_times: FutureTimes,
 }
 
 impl BackoffRecord {
@@ -92,7 +104,7 @@ impl BackoffRecord {
 
     pub(super) fn record(&mut self, sync: &JobSync<'_>) {
         if self.job_uid != sync.job.metadata.uid {
-            *self = BackoffRecord { job_uid: sync.job.metadata.uid.clone(), last: Vec::new() };
+            *self = BackoffRecord { job_uid: sync.job.metadata.uid.clone(), ..BackoffRecord::default() };
         }
         // A terminating pod without the finalizer was deleted by this controller or is already recorded.
         let is_abandoned = |pod: &Pod| is_terminating(pod) && !pod_state::is_tracked(pod);
@@ -100,25 +112,36 @@ impl BackoffRecord {
             .pods
             .iter()
             .filter(|pod| phase(pod) == "Succeeded" || (is_failed(sync.spec, pod) && !is_abandoned(pod)));
-        self.last.retain(|(_, _, uid)| terminated.clone().all(|pod| pod.metadata.uid != *uid));
-        self.last.extend(
-            terminated.map(|pod| (finished_at(pod), phase(pod) == "Succeeded", pod.metadata.uid.clone())),
-        );
+        self.last.retain(|known| terminated.clone().all(|pod| pod.metadata.uid != known.pod_uid));
+        // The clock may have moved back since these were recorded.
+        self.last.iter_mut().for_each(|known| known.at = known.at.min(Some(sync.now)));
+        for pod in terminated {
+            self.last.push(Termination {
+                at: self.finished_at(pod, sync.now),
+                reported_at: finished_at(pod),
+                has_succeeded: phase(pod) == "Succeeded",
+                pod_uid: pod.metadata.uid.clone(),
+            });
+        }
         self.last.sort_by(|a, b| b.cmp(a));
         self.last.truncate(BackoffRecord::KEPT);
     }
 
+    fn finished_at(&self, pod: &Pod, now: Timestamp) -> Option<Timestamp> {
+        finished_at(pod).map(|at| self.future_times.correct(pod, at, now))
+    }
+
     /// Returns the remaining backoff for the failures since the last success.
     fn remaining(&self, now: Timestamp) -> Option<Duration> {
-        let failures = self.last.iter().take_while(|(_, success, _)| !success).count();
-        backoff_left(u32::try_from(failures).unwrap_or(u32::MAX), self.last.first()?.0, now)
+        let failures = self.last.iter().take_while(|termination| !termination.has_succeeded).count();
+        backoff_left(u32::try_from(failures).unwrap_or(u32::MAX), self.last.first()?.at, now)
     }
 }
 
-fn index_backoff(sync: &JobSync<'_>, index: i32) -> Option<Duration> {
+fn index_backoff(sync: &JobSync<'_>, backoff: &BackoffRecord, index: i32) -> Option<Duration> {
     let last = sync.waiting.get(&index)?;
     let failures = all_index_failures(last).saturating_add(1);
-    backoff_left(u32::try_from(failures).unwrap_or(0), finished_at(last), sync.now)
+    backoff_left(u32::try_from(failures).unwrap_or(0), backoff.finished_at(last, sync.now), sync.now)
 }
 
 /// Returns the indexes that have failed permanently.
@@ -197,8 +220,10 @@ pub(super) fn manage_pods(
         return (vec![Burst::of((0..missing).map(|_| create(sync, None)))], None);
     }
     let pending = pending_indexes(sync, missing);
-    let (ready, held): (Vec<_>, Vec<_>) =
-        pending.into_iter().map(|index| (index, index_backoff(sync, index))).partition(|(_, w)| w.is_none());
+    let (ready, held): (Vec<_>, Vec<_>) = pending
+        .into_iter()
+        .map(|index| (index, index_backoff(sync, backoff, index)))
+        .partition(|(_, w)| w.is_none());
     let wait = held.into_iter().filter_map(|(_, left)| left).min();
     (vec![Burst::of(ready.into_iter().map(|(index, _)| create(sync, Some(index))))], wait)
 }

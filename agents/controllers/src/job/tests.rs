@@ -426,3 +426,47 @@ fn job_completes_after_the_clock_has_moved_back() {
     cluster.converge();
     assert_eq!(cluster.job["status"]["completionTime"], "1970-01-01T00:16:40Z");
 }
+
+#[test]
+fn failure_in_the_future_gets_the_usual_backoff() {
+    for spec in [json!({}), json!({"completionMode": "Indexed", "backoffLimitPerIndex": 5})] {
+        let mut cluster = cluster(spec);
+        cluster.converge();
+        for (name, ahead, delay) in [("p0", 3600, 10), ("p1", 0, 20)] {
+            cluster.now += ahead;
+            cluster.exits(name, 1);
+            cluster.now -= ahead;
+            assert_eq!(cluster.converge().1.requeue_after, Some(Duration::from_secs(delay)));
+            cluster.now += delay.cast_signed();
+            cluster.converge();
+            assert_eq!(cluster.running().len(), 1);
+        }
+    }
+}
+
+#[test]
+fn evicted_pod_is_replaced_after_the_clock_has_moved_back() {
+    let mut cluster = cluster(json!({}));
+    cluster.now += 3600;
+    cluster.converge();
+    cluster.exits("p0", 137);
+    cluster.pod("p0")["metadata"]["deletionTimestamp"] = json!(Timestamp::UNIX_EPOCH);
+    cluster.converge();
+    cluster.now -= 3600;
+    assert_eq!(cluster.converge().1.requeue_after, Some(Duration::from_secs(10)));
+    cluster.now += 10;
+    cluster.converge();
+    assert_eq!(cluster.running(), ["p1"]);
+}
+
+#[test]
+fn terminations_in_the_future_keep_their_order() {
+    let mut cluster = cluster(json!({"parallelism": 2, "completions": 3}));
+    cluster.converge();
+    for (name, code) in [("p0", 0), ("p1", 1)] {
+        cluster.now += 1;
+        cluster.exits(name, code);
+    }
+    cluster.now -= 2;
+    assert_eq!(cluster.converge().1.requeue_after, Some(Duration::from_secs(10)));
+}

@@ -26,6 +26,7 @@ use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Queue, Runnable};
 use crate::pod_gc::is_out_of_service;
+use crate::util::future_times::FutureTimes;
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, node_name};
 
@@ -45,6 +46,7 @@ pub fn attacher(informers: &Informers) -> Runnable {
         attachments: builder.cache(),
         drivers: builder.cache(),
         nodes: builder.cache(),
+        future_times: FutureTimes::default(),
     };
     attacher.watch(&builder.queue());
     let lister = attacher.clone();
@@ -60,6 +62,7 @@ struct VolumeAttacher {
     attachments: Informer<VolumeAttachment>,
     drivers: Informer<CSIDriver>,
     nodes: Informer<Node>,
+    future_times: FutureTimes,
 }
 
 impl VolumeAttacher {
@@ -154,7 +157,7 @@ impl VolumeAttacher {
             .iter()
             .filter_map(|attachment| self.nodes.get(&ObjectKey::new("", &attachment.spec.node_name)));
         let Some(volume) = self.volumes.get(key) else {
-            return plan_orphans(&key.name, &attachments, &Vec::from_iter(nodes), now);
+            return plan_orphans(&key.name, &attachments, &Vec::from_iter(nodes), &self.future_times, now);
         };
         let claim = claim_key(&volume).unwrap_or_default();
         let driver = csi(&volume).and_then(|csi| self.drivers.get(&ObjectKey::new("", &csi.driver)));
@@ -165,6 +168,7 @@ impl VolumeAttacher {
             pods: lookup::pods_with_claim(&self.pods, &claim.namespace, &claim.name),
             nodes: nodes.collect(),
             attachments,
+            future_times: &self.future_times,
             now,
         })
     }
@@ -185,6 +189,8 @@ pub struct View<'a> {
     pub attachments: Vec<Arc<VolumeAttachment>>,
     /// Their nodes.
     pub nodes: Vec<Arc<Node>>,
+    /// Corrects the timestamps of the attachments and nodes.
+    pub future_times: &'a FutureTimes,
     /// The current time.
     pub now: Timestamp,
 }
@@ -214,7 +220,7 @@ pub fn plan(view: &View<'_>) -> Plan {
                 if attachment.metadata.creation_timestamp.is_none() {
                     continue;
                 }
-                if let Some(delay) = attach_wait_left(attachment, view.now) {
+                if let Some(delay) = attach_wait_left(attachment, view) {
                     delays.push(delay);
                     continue;
                 }
@@ -227,13 +233,13 @@ pub fn plan(view: &View<'_>) -> Plan {
             }
             (None, _) if attachment.metadata.deletion_timestamp.is_some() => {}
             // The node's use of the volume does not depend on it, unless a mount has begun to wait for it.
-            (None, _) if !is_attach_required(view) => match attach_wait_left(attachment, view.now) {
+            (None, _) if !is_attach_required(view) => match attach_wait_left(attachment, view) {
                 Some(delay) => delays.push(delay),
                 None => actions.push(Action::delete(attachment.as_ref(), "")),
             },
             (None, _) => {
                 let node = view.nodes.iter().find(|found| found.metadata.name.as_deref() == Some(node));
-                match node.and_then(|node| detach_delay(csi, node, view.now)) {
+                match node.and_then(|node| detach_delay(csi, node, view.future_times, view.now)) {
                     Some(delay) => delays.push(delay),
                     None => actions.push(Action::delete(attachment.as_ref(), "")),
                 }
@@ -268,6 +274,7 @@ fn plan_orphans(
     volume: &str,
     attachments: &[Arc<VolumeAttachment>],
     nodes: &[Arc<Node>],
+    future_times: &FutureTimes,
     now: Timestamp,
 ) -> Plan {
     let (mut actions, mut delays) = (Vec::new(), Vec::new());
@@ -288,7 +295,8 @@ fn plan_orphans(
                 volume_handle: handle.to_owned(),
                 ..CSIPersistentVolumeSource::default()
             });
-            detach_delay(&sources.find(|csi| attachment_name(csi, &spec.node_name) == name)?, node, now)
+            let source = sources.find(|csi| attachment_name(csi, &spec.node_name) == name)?;
+            detach_delay(&source, node, future_times, now)
         });
         match delay {
             Some(delay) => delays.push(delay),
@@ -309,7 +317,12 @@ fn attach_failed(pods: &[&Pod], message: &str) -> Vec<Action> {
 
 /// Returns how long the volume must stay attached to `node` although no pod there needs it, or `None` if it can be
 /// detached.
-fn detach_delay(csi: &CSIPersistentVolumeSource, node: &Node, now: Timestamp) -> Option<Duration> {
+fn detach_delay(
+    csi: &CSIPersistentVolumeSource,
+    node: &Node,
+    future_times: &FutureTimes,
+    now: Timestamp,
+) -> Option<Duration> {
     if !volumes_in_use(node).contains(&unique_volume_name(&csi.driver, &csi.volume_handle))
         || is_out_of_service(node)
     {
@@ -317,16 +330,17 @@ fn detach_delay(csi: &CSIPersistentVolumeSource, node: &Node, now: Timestamp) ->
     }
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let unready = conditions.find(|condition| condition.type_ == "Ready" && condition.status != "True");
-    let waited = unready.and_then(|condition| condition.last_transition_time.as_ref());
-    let waited = waited.and_then(|since| Duration::try_from(now.duration_since(since.0)).ok());
+    let since = unready.and_then(|condition| condition.last_transition_time.as_ref());
+    let waited =
+        since.map(|since| now.duration_since(future_times.correct(node, since.0, now)).unsigned_abs());
     UNMOUNT_WAIT_MAX.checked_sub(waited.unwrap_or_default()).filter(|left| !left.is_zero())
 }
 
 /// Returns how much longer the attacher has to respond to a new attachment.
-fn attach_wait_left(attachment: &VolumeAttachment, now: Timestamp) -> Option<Duration> {
+fn attach_wait_left(attachment: &VolumeAttachment, view: &View<'_>) -> Option<Duration> {
     let created = attachment.metadata.creation_timestamp.as_ref()?;
-    let waited = Duration::try_from(now.duration_since(created.0)).unwrap_or_default();
-    ATTACH_WAIT_MAX.checked_sub(waited).filter(|left| !left.is_zero())
+    let waited = view.now.duration_since(view.future_times.correct(attachment, created.0, view.now));
+    ATTACH_WAIT_MAX.checked_sub(waited.unsigned_abs()).filter(|left| !left.is_zero())
 }
 
 fn is_attach_required(view: &View<'_>) -> bool {
@@ -462,209 +476,4 @@ pub fn plan_node_status(
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::Value;
-
-    use super::*;
-    use crate::test_support::{deleted_at, typed};
-
-    fn volume(mode: &str) -> PersistentVolume {
-        typed(json!({
-            "metadata": {"name": "v"},
-            "spec": {
-                "accessModes": [mode], "csi": {"driver": "csi.example.com", "volumeHandle": "vol-1"},
-                "claimRef": {"namespace": "ns", "name": "data"},
-            },
-        }))
-    }
-
-    #[test]
-    fn a_volume_in_use_is_detached_only_from_a_failed_node() {
-        let (volume, used) = (volume("ReadWriteOnce"), "kubernetes.io/csi/csi.example.com^vol-1");
-        let out_of_service = "node.kubernetes.io/out-of-service";
-        for (in_use, ready, taint, seconds, expected) in [
-            ("other", "True", "none", 0, None),
-            (used, "True", out_of_service, 1000, Some(360)),
-            (used, "Unknown", "none", 60, Some(300)),
-            (used, "Unknown", "none", 360, None),
-            (used, "Unknown", out_of_service, 0, None),
-        ] {
-            let ready =
-                json!({"type": "Ready", "status": ready, "lastTransitionTime": "1970-01-01T00:00:00Z"});
-            let node = json!({"spec": {"taints": [{"key": taint, "effect": "NoExecute"}]},
-                "status": {"volumesInUse": [in_use], "conditions": [ready]}});
-            let (node, now) = (typed(node), Timestamp::constant(seconds, 0));
-            let delay = detach_delay(csi(&volume).expect("a CSI volume"), &node, now);
-            assert_eq!(delay.map(|delay| delay.as_secs()), expected, "{node:?}");
-        }
-    }
-
-    fn pod(name: &str, node: &str, more: Value) -> Arc<Pod> {
-        typed(json!({
-            "metadata": {"name": name, "namespace": "ns",
-                         "deletionTimestamp": deleted_at(more["deleted"] == true)},
-            "spec": {"nodeName": node, "containers": [],
-                "volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]},
-            "status": more,
-        }))
-    }
-
-    fn attachment(node: &str, is_attached: bool) -> Arc<VolumeAttachment> {
-        let volume = volume("ReadWriteOnce");
-        let name = attachment_name(csi(&volume).expect("valid CSI volume"), node);
-        typed(json!({
-            "metadata": {"name": name},
-            "spec": {"attacher": "csi.example.com", "nodeName": node, "source": {"persistentVolumeName": "v"}},
-            "status": {"attached": is_attached},
-        }))
-    }
-
-    /// Returns a short description of each planned action.
-    fn describe_plan(
-        mode: &str,
-        attach_required: bool,
-        pods: Vec<Arc<Pod>>,
-        attached_to: &[&str],
-    ) -> Vec<String> {
-        let attachments = attached_to.iter().map(|node| attachment(node, true)).collect();
-        describe_plan_with(mode, attach_required, pods, attachments)
-    }
-
-    fn describe_plan_with(
-        mode: &str,
-        attach_required: bool,
-        pods: Vec<Arc<Pod>>,
-        attachments: Vec<Arc<VolumeAttachment>>,
-    ) -> Vec<String> {
-        let driver =
-            json!({"metadata": {"name": "csi.example.com"}, "spec": {"attachRequired": attach_required}});
-        let claim = json!({
-            "metadata": {"name": "data", "namespace": "ns"}, "spec": {"volumeName": "v"},
-            "status": {"phase": "Bound"},
-        });
-        let actions = plan(&View {
-            volume: &volume(mode),
-            driver: Some(&typed(driver)),
-            claim: Some(&typed(claim)),
-            pods,
-            attachments,
-            nodes: Vec::new(),
-            now: Timestamp::UNIX_EPOCH,
-        })
-        .actions;
-        let names: BTreeMap<Option<String>, &str> = ["n1", "n2"]
-            .into_iter()
-            .map(|node| (attachment(node, true).metadata.name.clone(), node))
-            .collect();
-        let describe = |action: &Action| match action {
-            Action::Create { object, .. } => {
-                let created: VolumeAttachment = typed(object.clone());
-                assert_eq!(names.get(&created.metadata.name), Some(&created.spec.node_name.as_str()));
-                format!("+{}", created.spec.node_name)
-            }
-            Action::Delete { target, .. } => format!("-{}", names[&Some(target.name.clone())]),
-            Action::Event { regarding, message, .. } => {
-                format!("{}: {message}", regarding.name.as_deref().unwrap_or_default())
-            }
-            other => panic!("unexpected action: {other:?}"),
-        };
-        actions.iter().map(describe).collect()
-    }
-
-    #[test]
-    fn a_deleted_volume_is_detached_once_its_node_has_unmounted_it() {
-        for (handle, deletions) in [("vol-1", 0), ("vol-2", 1)] {
-            let in_use = unique_volume_name("csi.example.com", handle);
-            let node = typed(json!({"metadata": {"name": "n1"}, "status": {"volumesInUse": [in_use]}}));
-            let plan = plan_orphans("v", &[attachment("n1", true)], &[node], Timestamp::UNIX_EPOCH);
-            assert_eq!(plan.actions.len(), deletions, "{handle}");
-        }
-    }
-
-    #[test]
-    fn attachment_name_matches_upstream() {
-        let name = "csi-7f0cbc9a847afb6d66cd7c8a07cd6430de4c5dec35de8924cff09a5c92d56128";
-        assert_eq!(attachment("n1", true).metadata.name.as_deref(), Some(name));
-    }
-
-    #[test]
-    fn volume_is_attached_to_nodes_that_use_it() {
-        let check = |attach_required: bool, pods: Vec<Arc<Pod>>, attached_to: &[&str], expected: &[&str]| {
-            assert_eq!(describe_plan("ReadWriteOnce", attach_required, pods, attached_to), expected);
-        };
-        let plain = || pod("a", "n1", json!({}));
-        check(true, vec![plain()], &[], &["+n1"]);
-        check(true, vec![plain()], &["n1"], &[]);
-        check(true, vec![], &["n1"], &["-n1"]);
-        check(false, vec![plain()], &[], &[]);
-        check(true, vec![pod("a", "", json!({}))], &[], &[]);
-        check(true, vec![pod("a", "n1", json!({"phase": "Succeeded"}))], &["n1"], &["-n1"]);
-        check(true, vec![pod("a", "n1", json!({"deleted": true}))], &["n1"], &["-n1"]);
-        let running = json!([{"name": "c", "state": {"running": {}}}]);
-        let terminating = json!({"deleted": true, "containerStatuses": running});
-        check(true, vec![pod("a", "n1", terminating)], &["n1"], &[]);
-    }
-
-    #[test]
-    fn exclusive_volume_attaches_to_one_node_at_a_time() {
-        let (first, second) = (pod("a", "n1", json!({})), pod("b", "n2", json!({})));
-        let both = || vec![first.clone(), second.clone()];
-        let used = "b: Multi-Attach error for volume \"v\" Volume is already used by pod(s) a";
-        assert_eq!(describe_plan("ReadWriteOnce", true, both(), &[]), ["+n1", used]);
-        assert_eq!(describe_plan("ReadWriteOncePod", true, both(), &["n1"]), [used]);
-        assert_eq!(describe_plan("ReadWriteMany", true, both(), &["n1"]), ["+n2"]);
-        let left = "b: Multi-Attach error for volume \"v\" Volume is already exclusively attached to one node \
-                    and can't be attached to another";
-        assert_eq!(describe_plan("ReadWriteOnce", true, vec![second.clone()], &["n1"]), ["-n1", left]);
-    }
-
-    #[test]
-    fn attach_errors_are_recorded_on_pods() {
-        let mut failed = (*attachment("n1", false)).clone();
-        let message = Some("no such disk".to_owned());
-        failed.status.get_or_insert_default().attach_error =
-            Some(VolumeError { message, ..VolumeError::default() });
-        let describe_plan =
-            |pods| describe_plan_with("ReadWriteOnce", true, pods, vec![Arc::new(failed.clone())]);
-        let cause = "a: AttachVolume.Attach failed for volume \"v\" : no such disk";
-        assert_eq!(describe_plan(vec![pod("a", "n1", json!({}))]), [cause]);
-        assert_eq!(describe_plan(vec![]), ["-n1"]);
-        failed.status.get_or_insert_default().attached = true;
-        assert_eq!(attach_error(&failed), None, "an attached volume must not report an error");
-    }
-
-    #[test]
-    fn node_status_lists_attached_volumes() {
-        let check = |attached_volumes: Value,
-                     attachments: &[Arc<VolumeAttachment>],
-                     expected: Option<Value>| {
-            let node =
-                typed(json!({"metadata": {"name": "n1"}, "status": {"volumesAttached": attached_volumes}}));
-            let find = |_: &str| Some(Arc::new(volume("ReadWriteOnce")));
-            let pods =
-                |_: &str| ["n1", "n2"].map(|node| pod(&format!("on-{node}"), node, json!({}))).to_vec();
-            let (mut written, mut notified) = (None, Vec::new());
-            for action in plan_node_status(&node, attachments, &find, &pods) {
-                match action {
-                    Action::Patch { subresource: "status", patch, .. } => {
-                        written = Some(patch["status"]["volumesAttached"].clone());
-                    }
-                    Action::Event { regarding, reason: "SuccessfulAttachVolume", message, .. } => {
-                        assert_eq!(message, "AttachVolume.Attach succeeded for volume \"v\" ");
-                        notified.extend(regarding.name);
-                    }
-                    other => panic!("unexpected action: {other:?}"),
-                }
-            }
-            assert_eq!(written, expected);
-            // Events are recorded only for newly attached volumes.
-            let is_new = expected.is_some_and(|attached_volumes| attached_volumes != Value::Null);
-            assert_eq!(notified, if is_new { vec!["on-n1"] } else { vec![] });
-        };
-        let listed = json!([{"name": "kubernetes.io/csi/csi.example.com^vol-1", "devicePath": ""}]);
-        check(Value::Null, &[attachment("n1", true)], Some(listed.clone()));
-        check(listed.clone(), &[attachment("n1", true)], None);
-        check(listed, &[attachment("n1", false), attachment("n2", true)], Some(Value::Null));
-        check(Value::Null, &[], None);
-    }
-}
+mod tests;

@@ -55,6 +55,9 @@ async fn token_reviews_are_cached_and_failures_are_not() {
     assert_eq!(webhook.authenticate("t", &["vault".to_owned()], at(0)).await.ok(), Some(None));
     server.set("/review", json!({"status": {"authenticated": false, "user": {"username": "jo"}}}));
     assert_eq!(webhook.authenticate("t", &[], at(60)).await.ok(), Some(None));
+    let reviews = server.requests().len();
+    webhook.authenticate("t", &[], at(0)).await.expect("a response");
+    assert_eq!(server.requests().len(), reviews + 1, "the clock has moved back");
 }
 
 #[tokio::test]
