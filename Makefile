@@ -41,10 +41,10 @@ NODES ?= 5000
 PODS ?= 150000
 
 # Error messages name source files, including generated and downloaded ones. The release binary must not depend on
-# where those are, or nobody could reproduce it.
+# where those are, or nobody could reproduce it. For the same reason, mimalloc and age get a constant time to embed.
 PATH_MAPS = $(abspath $(CARGO_TARGET_DIR))=/target $(or $(CARGO_HOME),$(HOME)/.cargo)=/cargo
 BUILD_ENV = $(if $(filter release,$(PROFILE)),RUSTFLAGS="$$RUSTFLAGS $(PATH_MAPS:%=--remap-path-prefix=%)" \
-  CFLAGS="$$CFLAGS $(PATH_MAPS:%=-ffile-prefix-map=%)")
+  CFLAGS="$$CFLAGS $(PATH_MAPS:%=-ffile-prefix-map=%)" SOURCE_DATE_EPOCH=0)
 
 # As root, even a cluster without workers creates a bridge and nftables rules. This prefix keeps them off the host.
 SANDBOX = $(if $(filter 0,$(shell id -u)),tests/e2e/scripts/sandbox)

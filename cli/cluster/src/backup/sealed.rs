@@ -142,7 +142,9 @@ impl Sealer {
             (head.len() as u64 + body_bytes).to_string(),
         ]);
         let recipients: [&dyn age::Recipient; 3] = [&self.operator.to_age(), &self.cluster.to_age(), &label];
-        let encryptor = Encryptor::with_recipients(recipients.into_iter()).map_err(io::Error::other)?;
+        // This error's `Display` must not be linked. A macro generates it in random order, so no two builds would be equal.
+        let encryptor = Encryptor::with_recipients(recipients.into_iter())
+            .map_err(|error| io::Error::other(format!("failed to encrypt the backup: {error:?}")))?;
         let mut out = encryptor.wrap_output(Pipe { sender, discards: false })?;
         out.write_all(&head)?;
         if self.snapshot.write_blocking(&mut out)? != snapshot_bytes {
