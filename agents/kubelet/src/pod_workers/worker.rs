@@ -273,6 +273,8 @@ impl Worker {
                 };
                 metrics::POD_WORKER_DURATION.with([operation]).observe(started.elapsed().as_secs_f64());
                 match executed {
+                    // A finalizer can keep the deleted pod, and its controller may wait for the final status.
+                    StepResult::Finished if reported == SyncResult::Rejected && !desired.gone => {}
                     StepResult::Finished => break,
                     StepResult::Progress => continue,
                     StepResult::Waiting if status_delay.is_some() => {
