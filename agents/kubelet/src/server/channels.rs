@@ -100,7 +100,7 @@ pub(crate) struct Sender {
 }
 
 /// The receiving half of a session.
-pub(crate) struct Receiver(Pieces, Framing);
+pub(crate) struct Receiver(pub(super) Pieces, pub(super) Framing);
 
 /// Returns whether the request asks to upgrade to `protocol`.
 pub(crate) fn wants(request: &Request<Incoming>, protocol: &str) -> bool {

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use crate::server::channels::Framing;
+use crate::server::channels::{Framing, Receiver};
 use crate::server::frames::{PIECE_BYTES, Pieces, Writer};
 use crate::server::query::Query;
 use crate::server::response::HttpError;
@@ -97,10 +97,9 @@ pub(super) async fn serve<C, F>(
         }
     };
     tokio::select! {
-        () = receive => {}
-        _ = join_all(forwards) => {}
+        () = receive => sink.close().await,
+        _ = join_all(forwards) => Receiver(source, framing).linger(sink.close()).await,
     }
-    sink.close().await;
 }
 
 #[cfg(test)]
@@ -120,7 +119,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn each_port_has_a_data_and_an_error_channel() -> Result<(), Box<dyn std::error::Error>> {
         let (ours, theirs) = tokio::io::duplex(1024);
         let (connection, mut pod) = tokio::io::duplex(1024);
@@ -137,12 +136,17 @@ mod tests {
             let byte = pod.read_u8().await?;
             pod.write_u8(byte + 1).await
         };
-        let (_, responded) = tokio::join!(server, pod);
+        let slow_client = async move {
+            tokio::time::sleep(std::time::Duration::from_secs(20)).await;
+            client.send(Message::Ping(Bytes::new())).await.expect("the connection outlives the pod's");
+            let mut received = Vec::new();
+            while let Some(Ok(Message::Binary(data))) = client.next().await {
+                received.push(data);
+            }
+            received
+        };
+        let (_, responded, received) = tokio::join!(server, pod, slow_client);
         responded?;
-        let mut received = Vec::new();
-        while let Some(Ok(Message::Binary(data))) = client.next().await {
-            received.push(data);
-        }
         let expected: [&[u8]; 6] = [&[0, 1, 0], &[1, 1, 0], &[2, 2, 1], &[3, 2, 1], b"\x01refused", b"\x02b"];
         assert_eq!(received, expected);
         Ok(())
