@@ -52,9 +52,11 @@ impl NodeContext {
     pub(crate) async fn delete_pod(&self, pod: &PodIdentity) -> Result<(), kube::Error> {
         let same_pod = Preconditions { uid: Some(pod.uid.clone()), resource_version: None };
         let params = DeleteParams::default().grace_period(0).preconditions(same_pod);
-        ignore_races(
-            Api::<Pod>::namespaced(self.client.clone(), &pod.namespace).delete(&pod.name, &params).await,
-        )
+        let pods = Api::<Pod>::namespaced(self.client.clone(), &pod.namespace);
+        match pods.delete(&pod.name, &params).await {
+            Err(error) if !is_gone(&error) => Err(error),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -70,10 +72,11 @@ pub(crate) fn node_ref(name: &str) -> ObjectReference {
     }
 }
 
-/// Treats "not found" and a conflict as success, because another writer came first.
-pub(crate) fn ignore_races<T>(result: Result<T, kube::Error>) -> Result<(), kube::Error> {
-    match result {
-        Err(kube::Error::Api(response)) if response.code == 404 || response.code == 409 => Ok(()),
-        other => other.map(drop),
-    }
+/// Returns whether a write failed because its object was deleted, or replaced by one with the same name. The code 409
+/// does not show that, because a write that loses too many races gets it too.
+pub(crate) fn is_gone(error: &kube::Error) -> bool {
+    let kube::Error::Api(response) = error else { return false };
+    let has_other_uid =
+        ["UID in precondition", "metadata.uid"].iter().any(|text| response.message.contains(text));
+    response.code == 404 || has_other_uid
 }

@@ -19,7 +19,7 @@ use component_base::env;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
-use crate::context::{NodeContext, ignore_races};
+use crate::context::NodeContext;
 use crate::pod::identity::{
     CONFIG_HASH, CONFIG_MIRROR, CONFIG_SEEN, CONFIG_SOURCE, PodIdentity, mirrored, runtime_uid, static_uid,
 };
@@ -188,7 +188,11 @@ async fn sync_mirrors(
         let mirror = mirror(pod, &nodes.get(&node.config.node_name).await?);
         let api: Api<Pod> =
             Api::namespaced(node.client.clone(), mirror.metadata.namespace.as_deref().unwrap_or_default());
-        ignore_races(api.create(&PostParams::default(), &mirror).await)?;
+        match api.create(&PostParams::default(), &mirror).await {
+            // The namespace does not exist, or the informer has not seen the mirror pod yet.
+            Err(kube::Error::Api(response)) if matches!(response.code, 404 | 409) => {}
+            created => drop(created?),
+        }
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ use crate::admission::{Rejection, preemption};
 use crate::context::NodeContext;
 use crate::devices::manager::DeviceManager;
 use crate::metrics;
-use crate::pod::identity::is_static;
+use crate::pod::identity::{is_static, uid};
 use crate::pod::spec::{container_statuses, is_critical, is_terminal, volumes};
 use crate::resize::{ResourceState, from_status};
 
@@ -45,7 +45,10 @@ pub(crate) struct AdmittedPods {
 impl AdmittedPods {
     /// Adds an already started pod without admission checks.
     pub(crate) fn insert(&self, pod: &Arc<Pod>) {
-        self.pods.lock().entry(uid(pod)).or_insert_with(|| from_status(pod, ResourceState::Allocated));
+        self.pods
+            .lock()
+            .entry(uid(pod).to_owned())
+            .or_insert_with(|| from_status(pod, ResourceState::Allocated));
     }
 
     /// Records that all pods started by a previous kubelet have been added.
@@ -107,12 +110,12 @@ impl AdmittedPods {
             return Err(rejection);
         }
         let shortages = shortages(pod, &others, node);
-        let victims: Vec<String> =
-            preemption::victims(pod, &others, &shortages)?.into_iter().map(uid).collect();
+        let victims = preemption::victims(pod, &others, &shortages)?;
+        let victims: Vec<String> = victims.into_iter().map(|pod| uid(pod).to_owned()).collect();
         if let Some(first) = shortages.first() {
             metrics::PREEMPTIONS.with([&first.resource]).inc_by(victims.len() as f64);
         }
-        pods.insert(uid(pod), pod.clone());
+        pods.insert(uid(pod).to_owned(), pod.clone());
         Ok(victims.iter().filter_map(|uid| pods.remove(uid)).collect())
     }
 
@@ -121,7 +124,7 @@ impl AdmittedPods {
     fn resize(&self, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
         let own = uid(pod);
         if let Some(rejection) = infeasible(pod, node) {
-            self.withdraw_resize(&own);
+            self.withdraw_resize(own);
             return Some(rejection);
         }
         let mut pods = self.pods.lock();
@@ -157,13 +160,9 @@ fn competitors<'a>(pods: &'a HashMap<String, Arc<Pod>>, pod: &Pod) -> Vec<&'a Po
 fn allocate(pods: &mut HashMap<String, Arc<Pod>>, pod: &Arc<Pod>, node: &Node) -> Option<Rejection> {
     let rejection = rejection(pod, &competitors(pods, pod), node);
     if rejection.is_none() {
-        pods.insert(uid(pod), pod.clone());
+        pods.insert(uid(pod).to_owned(), pod.clone());
     }
     rejection
-}
-
-fn uid(pod: &Pod) -> String {
-    pod.metadata.uid.clone().unwrap_or_default()
 }
 
 /// Returns whether a pod is not terminal and its status shows that a container was created.

@@ -25,6 +25,8 @@ pub(super) struct Api(Arc<Mutex<State>>);
 struct State {
     /// If set, every request fails with 503.
     is_unavailable: bool,
+    /// The codes with which the next patches that report a final phase fail.
+    final_status_errors: Vec<StatusCode>,
     version: u64,
     objects: BTreeMap<String, Value>,
     watches: Vec<(String, mpsc::UnboundedSender<Bytes>)>,
@@ -74,6 +76,10 @@ impl Api {
         self.0.lock().is_unavailable = is_unavailable;
     }
 
+    pub(super) fn fail_final_status(&self, codes: &[StatusCode]) {
+        self.0.lock().final_status_errors = codes.to_vec();
+    }
+
     pub(super) fn reasons(&self) -> Vec<String> {
         let state = self.0.lock();
         let events = state.objects.iter().filter(|(path, _)| path.contains("/events/"));
@@ -88,6 +94,11 @@ impl Api {
         let path = parts.uri.path().to_owned();
         let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if matches!(body["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+            && let Some(code) = self.0.lock().final_status_errors.pop()
+        {
+            return error_response(code);
+        }
         let is_collection = path.ends_with("s")
             && self.get(&path).is_none()
             && parts.method == Method::GET
@@ -133,8 +144,8 @@ impl Api {
                 reply(StatusCode::OK, &self.put(path, object))
             }
             Method::DELETE => {
-                let object = self.put(&path, Value::Null);
-                reply(StatusCode::OK, &object)
+                let kept = self.get(&path).filter(|object| object["metadata"]["finalizers"].is_array());
+                reply(StatusCode::OK, &kept.unwrap_or_else(|| self.put(&path, Value::Null)))
             }
             _ => error_response(StatusCode::METHOD_NOT_ALLOWED),
         }

@@ -1,5 +1,6 @@
 //! The lifecycle of one pod: start, logs, exec, attach, adoption after a kubelet restart, and deletion.
 
+use http::StatusCode;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -73,11 +74,11 @@ async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &Can
     let id = container()["containerID"].clone();
 
     let greeting = format!("hello {ip}\none\n");
-    let expected = async || {
+    let has_logged = async |text: &str| {
         let logs = certificates.get("/containerLogs/default/a/c").await;
-        logs.is_ok_and(|logs| logs.contains(&greeting))
+        logs.is_ok_and(|logs| logs.contains(text))
     };
-    eventually("the log is served", expected).await?;
+    eventually("the log is served", async || has_logged(&greeting).await).await?;
     let busybox = "command=/bin/busybox&command=";
     let (output, ended) = certificates.exec(&format!("input=1&output=1&{busybox}cat"), b"piped").await?;
     assert_eq!((output.as_str(), &ended["status"]), ("piped", &json!("Success")), "{ended}");
@@ -125,10 +126,28 @@ async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &Can
     let mut ending = api.get(POD).unwrap_or_default();
     ending["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
     ending["metadata"]["deletionGracePeriodSeconds"] = json!(5);
+    // A store that stays full must not delay the deletion that makes room in it.
+    api.fail_final_status(&[StatusCode::INSUFFICIENT_STORAGE; 1000]);
     api.put(POD, ending);
     eventually("the pod is deleted", async || api.get(POD).is_none()).await?;
     assert!(cri.sandboxes(&[]).await?.is_empty());
     assert!(!config.pod_dir("u-1").exists());
+
+    // A finalizer keeps this pod, whose controller needs the real exit code.
+    let mut tracked = pod();
+    tracked["metadata"]["uid"] = json!("u-2");
+    tracked["metadata"]["finalizers"] = json!(["example.com/tracking"]);
+    api.put(POD, tracked);
+    eventually("the second pod runs its script", async || has_logged("tick").await).await?;
+    let mut ending = api.get(POD).unwrap_or_default();
+    ending["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    api.put(POD, ending);
+    let is_released = async || !config.pod_dir("u-2").join("volumes").exists();
+    eventually("the volumes are released while the store is full", is_released).await?;
+    api.fail_final_status(&[StatusCode::CONFLICT]);
+    eventually("the final status arrives", async || status()["phase"] == "Failed").await?;
+    assert_eq!(container()["state"]["terminated"]["exitCode"], 7);
+    eventually("the second pod is cleaned up", async || !config.pod_dir("u-2").exists()).await?;
     for reason in ["Pulled", "Created", "Started", "Killing"] {
         eventually(reason, async || api.reasons().iter().any(|seen| seen == reason)).await?;
     }

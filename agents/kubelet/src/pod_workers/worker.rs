@@ -13,6 +13,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::{
     Container as Spec, ContainerStatus, Pod, PodSpec, PodStatus, Probe,
 };
+use client::kube::ResourceExt;
 use component_base::{Backoff, env};
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -231,7 +232,7 @@ impl Worker {
             self.sync_probes(&desired.pod, &observed, now);
             self.sync_state.holds_claims = !self.shared.runtime.claims.held_by(uid(&desired.pod)).is_empty();
             let termination = self.termination(&desired, now);
-            let plan = plan::plan(&desired.pod, termination.as_ref(), &observed, &self.sync_state, now);
+            let mut plan = plan::plan(&desired.pod, termination.as_ref(), &observed, &self.sync_state, now);
             if termination.is_some() || plan.is_finished {
                 self.shared.devices.expect_release(uid(&desired.pod));
                 self.pulls.clear();
@@ -262,6 +263,12 @@ impl Worker {
                 self.wait(Some(after(now, Duration::from_secs(1)))).await;
                 continue;
             }
+            // Deleting a pod with a finalizer would make no room in a full store. Until its status is accepted, it only
+            // releases its resources, because the containers are the only record of their exit codes.
+            if is_last && reported == SyncResult::Rejected && !desired.pod.finalizers().is_empty() {
+                plan.ops.retain(|op| matches!(op, Op::StopSandbox { .. }));
+                plan.is_finished = true;
+            }
             if !plan.ops.is_empty() {
                 let (started, operation) =
                     (Instant::now(), if observed.is_empty() { "create" } else { "sync" });
@@ -273,8 +280,6 @@ impl Worker {
                 };
                 metrics::POD_WORKER_DURATION.with([operation]).observe(started.elapsed().as_secs_f64());
                 match executed {
-                    // A finalizer can keep the deleted pod, and its controller may wait for the final status.
-                    StepResult::Finished if reported == SyncResult::Rejected && !desired.gone => {}
                     StepResult::Finished => break,
                     StepResult::Progress => continue,
                     StepResult::Waiting if status_delay.is_some() => {

@@ -9,6 +9,7 @@ use client::kube::{self, Api, Client};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use crate::context::is_gone;
 use crate::pod::identity::PodIdentity;
 use crate::resize;
 
@@ -79,14 +80,7 @@ impl StatusManager {
                 self.sent = Some(Sent { status, version: version(&written), at: Instant::now() });
                 SyncResult::Synced
             }
-            // The pod was deleted, or replaced by one with the same name.
-            Err(kube::Error::Api(response))
-                if response.code == 404
-                    || response.code == 409
-                    || response.message.contains("metadata.uid") =>
-            {
-                SyncResult::Synced
-            }
+            Err(error) if is_gone(&error) => SyncResult::Synced,
             Err(error) => {
                 tracing::warn!(%error, pod = %identity.log_name(), "failed to update pod status");
                 // A full store (507) may get room only once this pod is removed, so the removal must not wait for it.
