@@ -338,7 +338,6 @@ impl Scheduler {
 
     /// Annotates the claims with the selected node, and returns whether all were annotated.
     async fn choose_node(&self, claims: &[Arc<PersistentVolumeClaim>], node: &str) -> bool {
-        let mut is_chosen = true;
         for claim in claims.iter().filter(|claim| annotation(claim, SELECTED_NODE) != Some(node)) {
             let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
             let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &namespace);
@@ -351,11 +350,12 @@ impl Scheduler {
                 Ok(written) => self.caches.storage.wait_for_claim(&written).await,
                 Err(error) => {
                     tracing::debug!(claim = name, node, %error, "failed to set the selected node on the claim");
-                    is_chosen = false;
+                    // This claim may have another node from an earlier attempt, and the others must get the same one.
+                    return false;
                 }
             }
         }
-        is_chosen
+        true
     }
 
     /// Assumes a pod on `node`, and binds it in the background.
