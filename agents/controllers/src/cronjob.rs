@@ -164,21 +164,17 @@ impl CronJobSync<'_> {
                     let message = format!("Saw completed job: {name}, condition: {}", condition.type_);
                     self.event(false, "SawCompletedJob", message);
                 }
-                (None, None) => match scheduled_for(&job) {
-                    // Created by the previous sync and not yet recorded.
-                    Some(time) => {
-                        active.push(reference(job.as_ref()));
-                        let latest = self.last_schedule().map_or(time, |last| last.max(time));
-                        self.status.last_schedule_time = Some(Time(latest));
-                    }
-                    None => {
-                        let message =
-                            format!("Saw a job that the controller did not create or forgot: {name}");
-                        self.event(true, "UnexpectedJob", message);
-                    }
-                },
+                // Created by the previous sync and not yet recorded.
+                (None, None) if scheduled_for(&job).is_some() => active.push(reference(job.as_ref())),
+                (None, None) => {
+                    let message = format!("Saw a job that the controller did not create or forgot: {name}");
+                    self.event(true, "UnexpectedJob", message);
+                }
                 _ => {}
             }
+            // A Job can finish before any status is stored. Its time would run again once the Job is deleted.
+            let scheduled = scheduled_for(&job).filter(|time| *time <= self.view.now || !is_finished(&job));
+            self.status.last_schedule_time = self.last_schedule().max(scheduled).map(Time);
             let finished = job.status.as_ref().and_then(|status| status.completion_time.as_ref());
             if let Some(Time(finished)) = finished.filter(|_| is_finished(&job)) {
                 let before = self.status.last_successful_time.as_ref().map(|Time(at)| *at);

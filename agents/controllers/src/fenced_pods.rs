@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
-use crate::util::lookup;
+use crate::util::lookup::{self, taints};
 use crate::util::pod::{condition, force_delete, is_finished, is_terminating, mark_disrupted, node_name};
 
 /// The reason of a fenced pod's `DisruptionTarget` condition.
@@ -95,10 +95,6 @@ fn plan(view: &View<'_>) -> Vec<Action> {
 fn fence_of(lease: &Lease) -> Option<Record> {
     let renewal = lease.spec.as_ref()?.renew_time.as_ref()?.0.as_microsecond();
     Record::parse(lease.annotations().get(ANNOTATION)?, renewal).filter(|record| record.phase != Phase::Armed)
-}
-
-fn taints(node: &Node) -> impl Iterator<Item = &Taint> {
-    node.spec.iter().flat_map(|spec| spec.taints.iter().flatten())
 }
 
 fn is_tainted(node: &Node) -> bool {

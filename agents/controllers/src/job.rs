@@ -9,6 +9,7 @@
 //! counts them.
 
 pub mod indexes;
+pub mod orphan_pods;
 pub mod outcome;
 pub mod pod_state;
 pub mod pods;

@@ -113,6 +113,7 @@ pub fn all(informers: &Arc<Informers>, config: ControllersConfig) -> Vec<Runnabl
         workload::controller::<daemonset::DaemonSets>(informers),
         workload::controller::<statefulset::StatefulSets>(informers),
         workload::controller::<job::JobReconciler>(informers),
+        job::orphan_pods::controller(informers),
         workload::controller::<cronjob::CronJobs>(informers),
         ttl_after_finished::controller(informers),
         disruption::controller(informers),

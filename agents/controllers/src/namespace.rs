@@ -54,8 +54,7 @@ impl Controller for NamespaceController {
 
     fn on_result(&self, key: &ObjectKey, _: &Action, result: ActionResult<'_>) -> Option<Action> {
         if let Ok(Response::NamespaceContent(report)) = result {
-            let mut reports = self.reports.lock();
-            reports.insert(key.name.clone(), report.clone());
+            self.reports.lock().insert(key.name.clone(), report.clone());
         }
         None
     }
@@ -74,9 +73,10 @@ pub fn plan(namespace: &Namespace, report: Option<&ContentReport>, now: Timestam
     }
     let name = namespace.metadata.name.clone().unwrap_or_default();
     let target = Target::of(namespace);
-    let empty = Action::DeleteNamespaceContent { name };
     let Some(report) = report else {
-        return Plan { actions: vec![empty], requeue_after: Some(Duration::ZERO) };
+        // The cache may not have seen a new namespace of the same name.
+        let actions = vec![Action::verify_unchanged(namespace), Action::DeleteNamespaceContent { name }];
+        return Plan { actions, requeue_after: Some(Duration::ZERO) };
     };
     if report.is_empty() {
         let mut finished = namespace.clone();
@@ -185,7 +185,7 @@ mod tests {
     fn content_is_deleted_before_the_finalizer_is_removed() {
         let terminating = namespace(true, &["kubernetes", "mine"]);
         let first = plan(&terminating, None, Timestamp::UNIX_EPOCH);
-        assert_eq!(first.actions, [Action::DeleteNamespaceContent { name: "ns".to_owned() }]);
+        assert_eq!(first.actions[1..], [Action::DeleteNamespaceContent { name: "ns".to_owned() }]);
         let last = plan(&terminating, Some(&remaining(0)), Timestamp::UNIX_EPOCH);
         let [Action::Update { subresource: "finalize", object, .. }] = &last.actions[..] else {
             panic!("expected a finalize call, got {last:?}")

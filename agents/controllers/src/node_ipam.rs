@@ -1,7 +1,7 @@
 //! Node IPAM controller: allocates a pod CIDR to each node. The upstream counterpart is the range allocator
 //! in `pkg/controller/nodeipam`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use client::k8s_openapi::api::core::v1::Node;
 use client::kube::ResourceExt;
 use client::{Informers, ObjectKey};
 use ipnet::Ipv4Net;
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::framework::action::Action;
@@ -51,8 +52,9 @@ pub fn controller(informers: &Informers, pod_cidr: &str, node_mask: u8, service_
             queue.add_after(ObjectKey::default(), DELAY_PER_NODE.mul_f64(cached_nodes.count() as f64));
         }
     });
+    let pending = Mutex::new(BTreeMap::new());
     builder.plan_with(move |_, _| match &config {
-        Some(config) => plan(&nodes.list(), config).into(),
+        Some(config) => plan(&nodes.list(), config, &mut pending.lock()).into(),
         None => Plan::default(),
     })
 }
@@ -73,8 +75,12 @@ fn pod_cidr_of(node: &Node) -> Option<&str> {
 /// Allocates the lowest free CIDR to each node that has none.
 ///
 /// A UID precondition is sufficient, because `spec.podCIDR` is immutable once set and only this controller
-/// sets it.
-pub fn plan(nodes: &[Arc<Node>], config: &CidrConfig) -> Vec<Action> {
+/// sets it. `pending` reserves each planned CIDR by node name, because a patch that has timed out may still take effect.
+pub fn plan(
+    nodes: &[Arc<Node>],
+    config: &CidrConfig,
+    pending: &mut BTreeMap<String, Ipv4Net>,
+) -> Vec<Action> {
     let taken: Vec<Ipv4Net> =
         nodes.iter().filter_map(|node| parse_cidr(pod_cidr_of(node)?)).chain(config.reserved).collect();
     // CIDRs of the configured size are looked up in a set; only others need an overlap check.
@@ -82,20 +88,29 @@ pub fn plan(nodes: &[Arc<Node>], config: &CidrConfig) -> Vec<Action> {
         taken.iter().filter(|range| range.prefix_len() == config.node_mask).copied().collect();
     let other_sizes: Vec<Ipv4Net> =
         taken.into_iter().filter(|range| range.prefix_len() != config.node_mask).collect();
-    let mut free = config.pods.subnets(config.node_mask).into_iter().flatten().filter(|subnet| {
+    let is_free = |subnet: &Ipv4Net| {
         !same_size.contains(subnet) && !other_sizes.iter().any(|range| overlaps(range, subnet))
-    });
-    let unallocated =
-        nodes.iter().filter(|node| pod_cidr_of(node).is_none() && node.metadata.deletion_timestamp.is_none());
+    };
+    let unallocated = nodes.iter().filter(|node| pod_cidr_of(node).is_none());
+    let names: BTreeSet<String> = unallocated.clone().map(|node| node.name_any()).collect();
+    pending.retain(|name, subnet| names.contains(name) && is_free(subnet));
+    let reserved: BTreeSet<Ipv4Net> = pending.values().copied().collect();
+    let subnets = config.pods.subnets(config.node_mask).into_iter().flatten();
+    let mut free = subnets.filter(|subnet| is_free(subnet) && !reserved.contains(subnet));
     let allocate = |node: &Node| {
-        let Some(range) = free.next().map(|range| range.to_string()) else {
+        let Some(range) = pending.get(&node.name_any()).copied().or_else(|| free.next()) else {
             let message = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
             return Action::normal(node, "CIDRNotAvailable", message);
         };
-        let spec = json!({"podCIDR": range, "podCIDRs": [range]});
+        pending.insert(node.name_any(), range);
+        let spec = json!({"podCIDR": range.to_string(), "podCIDRs": [range.to_string()]});
         Action::patch(node, "", json!({"metadata": {"uid": node.metadata.uid}, "spec": spec}))
     };
-    unallocated.map(Arc::as_ref).map(allocate).collect()
+    unallocated
+        .map(Arc::as_ref)
+        .filter(|node| node.metadata.deletion_timestamp.is_none())
+        .map(allocate)
+        .collect()
 }
 
 #[cfg(test)]
@@ -114,7 +129,8 @@ mod tests {
             })
             .collect();
         let pods = parse_cidr(pods).expect("valid CIDR");
-        let planned = plan(&nodes, &CidrConfig { pods, node_mask: mask, reserved: parse_cidr(reserved) });
+        let config = CidrConfig { pods, node_mask: mask, reserved: parse_cidr(reserved) };
+        let planned = plan(&nodes, &config, &mut BTreeMap::new());
         let allocated: Vec<String> = planned
             .iter()
             .map(|action| match action {

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::framework::action::{Action, Target};
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
-use crate::util::lookup::BY_NODE;
+use crate::util::lookup::{BY_NODE, taints};
 use crate::util::pod::{force_delete, is_finished, is_terminating, mark_disrupted, node_name};
 
 const FINISHED: Index<Pod> = Index { name: "finished", values: |pod| IndexValue::match_if(is_finished(pod)) };
@@ -103,9 +103,8 @@ impl Controller for PodGcController {
 
 /// Returns whether a node has the out-of-service taint and is not ready.
 pub(crate) fn is_out_of_service(node: &Node) -> bool {
-    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    taints.any(|taint| taint.key == OUT_OF_SERVICE)
+    taints(node).any(|taint| taint.key == OUT_OF_SERVICE)
         && !conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 

@@ -15,6 +15,7 @@ use crate::framework::action::{Action, ActionResult, Response, Target};
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::framework::expectations::CacheRef;
+use crate::util::annotation;
 
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
@@ -40,7 +41,7 @@ pub fn controller(informers: &Informers, root_ca_pem: String) -> Runnable {
         let (None, Some(deleted)) = (&change.new, &change.old) else { return };
         let namespace = deleted.metadata.namespace.clone().unwrap_or_default();
         for secret in cached_secrets.list_in(&namespace) {
-            if annotation(&secret, ACCOUNT_NAME) == deleted.metadata.name.as_deref() {
+            if annotation(secret.as_ref(), ACCOUNT_NAME) == deleted.metadata.name.as_deref() {
                 queue.add(ObjectKey::of(secret.as_ref()));
             }
         }
@@ -51,7 +52,7 @@ pub fn controller(informers: &Informers, root_ca_pem: String) -> Runnable {
 impl Controller for TokensController {
     fn plan(&self, key: &ObjectKey, _: Timestamp) -> Plan {
         let Some(secret) = self.secrets.get(key) else { return Plan::default() };
-        let name = annotation(&secret, ACCOUNT_NAME).unwrap_or_default();
+        let name = annotation(secret.as_ref(), ACCOUNT_NAME).unwrap_or_default();
         let account = self.accounts.get(&ObjectKey::new(&key.namespace, name));
         plan(&secret, account.as_deref(), &self.root_ca_pem).into()
     }
@@ -61,14 +62,10 @@ impl Controller for TokensController {
         let (Action::CreateNew { .. }, Ok(Response::Object(request))) = (action, result) else { return None };
         let token = request["status"]["token"].as_str()?;
         let secret = self.secrets.get(key)?;
-        let name = annotation(&secret, ACCOUNT_NAME)?;
+        let name = annotation(secret.as_ref(), ACCOUNT_NAME)?;
         let account = self.accounts.get(&ObjectKey::new(&key.namespace, name))?;
         Some(populate(&secret, &account, &self.root_ca_pem, Some(token)))
     }
-}
-
-fn annotation<'a>(secret: &'a Secret, name: &str) -> Option<&'a str> {
-    secret.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
 /// Deletes a Secret whose ServiceAccount is gone, requests a missing token, or repairs the other keys.

@@ -55,9 +55,14 @@ impl Reconciler for StatefulSets {
         builder.enqueue_owner::<StatefulSet, _>(&revisions);
         let sets = sets.clone();
         builder.on_change(&claims, move |change, queue| {
-            // A pending pod may need the deleted claim to be recreated.
-            if let (None, Some(deleted)) = (&change.new, &change.old) {
-                let namespace = deleted.metadata.namespace.as_deref().unwrap_or_default();
+            // A pending pod may need a deleted claim to be recreated, and a condemned one waits until it owns its claims.
+            let Some(old) = &change.old else { return };
+            if change
+                .new
+                .as_ref()
+                .is_none_or(|new| new.metadata.owner_references != old.metadata.owner_references)
+            {
+                let namespace = old.metadata.namespace.as_deref().unwrap_or_default();
                 sets.list_in(namespace).iter().for_each(|set| queue.add(ObjectKey::of(set.as_ref())));
             }
         });

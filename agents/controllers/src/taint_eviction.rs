@@ -16,7 +16,7 @@ use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
 use crate::util::future_times::FutureTimes;
-use crate::util::lookup;
+use crate::util::lookup::{self, taints};
 use crate::util::pod::{is_finished, is_terminating, mark_disrupted, node_name};
 
 struct TaintEvictionController {
@@ -45,8 +45,9 @@ pub fn controller(informers: &Informers) -> Runnable {
     builder.on_change(&pods, move |change, queue| {
         let Some(pod) = &change.new else { return };
         let key = ObjectKey::new("", node_name(pod));
-        let moved = change.old.as_ref().is_none_or(|old| node_name(old) != key.name);
-        if moved && cached_nodes.get(&key).is_some_and(|node| !no_execute(&node).is_empty()) {
+        let is_same = |old: &Pod| old.metadata.uid == pod.metadata.uid && old.spec == pod.spec;
+        let has_changed = !change.old.as_deref().is_some_and(is_same);
+        if has_changed && cached_nodes.get(&key).is_some_and(|node| !no_execute(&node).is_empty()) {
             queue.add(key);
         }
     });
@@ -70,8 +71,7 @@ fn timestamped_taints(node: &Node, seen: &[Taint], now: Timestamp) -> Vec<Taint>
 }
 
 fn no_execute(node: &Node) -> Vec<&Taint> {
-    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    taints.iter().filter(|taint| taint.effect == "NoExecute").collect()
+    taints(node).filter(|taint| taint.effect == "NoExecute").collect()
 }
 
 impl Controller for TaintEvictionController {

@@ -1,6 +1,8 @@
 //! Tests of the controllers that follow API discovery or read past their caches, run on virtual time against a fake API server.
 
+mod convergence;
 mod fake_api_server;
+mod stale_caches;
 
 use std::sync::Arc;
 use std::time::Duration;

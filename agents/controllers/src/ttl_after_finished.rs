@@ -30,7 +30,7 @@ pub fn plan(job: &Job, now: Timestamp) -> Plan {
     let left = i64::from(seconds).saturating_sub(now.as_second() - finished.as_second());
     match u64::try_from(left) {
         Ok(left) if left > 0 => Plan { actions: Vec::new(), requeue_after: Some(Duration::from_secs(left)) },
-        _ => vec![Action::delete(job, "Foreground")].into(),
+        _ => vec![Action::verify_unchanged(job), Action::delete(job, "Foreground")].into(),
     }
 }
 
@@ -52,7 +52,7 @@ mod tests {
             }));
             let planned = plan(&job, at(now));
             assert_eq!(
-                (planned.actions.len() == 1, planned.requeue_after.map(|left| left.as_secs())),
+                (!planned.actions.is_empty(), planned.requeue_after.map(|left| left.as_secs())),
                 (deleted, again)
             );
         };

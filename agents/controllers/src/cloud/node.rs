@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::Node;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::ResourceExt;
 use client::load_balancer::{EXTERNAL_ANNOTATION, UNINITIALIZED_TAINT};
-use client::{Informer, Informers, ObjectKey};
+use client::{Informer, Informers};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -16,6 +16,7 @@ use super::provider::Provider;
 use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
+use crate::util::lookup::taints;
 
 /// Interval at which the provider is asked about a node that is not ready or not routed.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,21 +27,14 @@ pub(super) fn controller(informers: &Informers, provider: Arc<dyn Provider>) -> 
     let nodes = builder.cache::<Node>();
     builder.start_with(&nodes, Informer::keys);
     let name = provider.name();
-    builder.on_change(&nodes, move |change, queue| {
-        if let Some(node) = change.new.as_deref().filter(|node| is_managed(node, name)) {
-            queue.add(ObjectKey::of(node));
-        }
-    });
+    builder.enqueue_if(&nodes, move |node| is_managed(node, name));
     builder.plan_with(move |key, now| {
         nodes.get(key).map(|node| plan(&node, provider.as_ref(), now)).unwrap_or_default()
     })
 }
 
 fn is_uninitialized(node: &Node) -> bool {
-    node.spec
-        .iter()
-        .flat_map(|spec| spec.taints.iter().flatten())
-        .any(|taint| taint.key == UNINITIALIZED_TAINT)
+    taints(node).any(|taint| taint.key == UNINITIALIZED_TAINT)
 }
 
 /// Returns whether a node belongs to the provider `name`, or waits for any provider.

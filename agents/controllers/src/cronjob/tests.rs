@@ -122,6 +122,17 @@ fn concurrency_policy_applies_to_active_jobs() {
 }
 
 #[test]
+fn schedule_time_is_recorded_for_a_job_that_was_never_seen_running() {
+    let time = "2026-01-01T00:05:00Z";
+    let mut finished = job(&minutes(time), time, Some("Complete"));
+    Arc::make_mut(&mut finished).metadata.annotations =
+        Some([(SCHEDULED.to_owned(), time.to_owned())].into());
+    let planned = check(json!({}), json!({}), vec![finished], "2026-01-01T00:06:00Z", &[]);
+    let [Action::Update { object, .. }] = &planned.actions[..] else { panic!("{planned:?}") };
+    check(json!({}), object["status"].clone(), vec![], "2026-01-01T00:07:00Z", &[]);
+}
+
+#[test]
 fn status_tracks_active_and_finished_jobs() {
     let name = minutes("2026-01-01T00:05:00Z");
     let jobs = vec![job(&name, "2026-01-01T00:05:00Z", None)];

@@ -58,7 +58,7 @@ pub(super) fn watch_slices(
     is_managed: fn(&EndpointSlice) -> bool,
 ) {
     builder.on_change(slices, move |change, queue| {
-        if let Some(slice) = change.latest().filter(|slice| is_managed(slice)) {
+        for slice in change.old.iter().chain(&change.new).filter(|slice| is_managed(slice)) {
             let namespace = slice.metadata.namespace.clone().unwrap_or_default();
             queue.add(ObjectKey::new(namespace, label(slice, SERVICE_NAME).unwrap_or_default()));
         }

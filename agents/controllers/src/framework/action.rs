@@ -146,6 +146,14 @@ pub enum Action {
         /// The UID to look for; empty to match any object with this name.
         uid: String,
     },
+    /// Reads an object from the API server, and fails with [`ActionError::Conflict`] if it has changed or is gone. It
+    /// guards a destructive action on another object, which a precondition cannot do.
+    VerifyUnchanged {
+        /// The object.
+        target: Target,
+        /// The version on which the plan is based.
+        resource_version: Option<String>,
+    },
     /// Deletes all objects in a namespace. Responds with [`Response::NamespaceContent`].
     DeleteNamespaceContent {
         /// The namespace.
@@ -230,6 +238,12 @@ impl Action {
         let mut with_status = json!(object);
         with_status["status"] = status;
         Action::Update { target: Target::of(object), subresource: "status", object: with_status }
+    }
+
+    /// Returns an [`Action::VerifyUnchanged`] of `object`.
+    pub fn verify_unchanged<K: Kind>(object: &K) -> Action {
+        let resource_version = object.meta().resource_version.clone();
+        Action::VerifyUnchanged { target: Target::of(object), resource_version }
     }
 
     /// Creates a deletion with a UID precondition and the object's default grace period.

@@ -61,7 +61,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Enqueues the keys that `keys` finds in `informer` at the start of each term, because earlier events and the
-    /// previous holder's timers are lost. Every key that may need work must be listed.
+    /// previous holder's timers are lost. Each resync does the same. Every key that may need work must be listed.
     pub fn start_with<K: Kind>(&mut self, informer: &Informer<K>, keys: fn(&Informer<K>) -> Vec<ObjectKey>) {
         let informer = informer.clone();
         self.wiring.initial_keys.push(Box::new(move || keys(&informer)));
@@ -90,7 +90,11 @@ impl<'a> Builder<'a> {
     }
 
     /// Enqueues every object that is added or updated, if `is_wanted` accepts its new state.
-    pub fn enqueue_if<K: Kind>(&self, informer: &Informer<K>, is_wanted: fn(&K) -> bool) {
+    pub fn enqueue_if<K: Kind>(
+        &self,
+        informer: &Informer<K>,
+        is_wanted: impl Fn(&K) -> bool + Send + Sync + 'static,
+    ) {
         self.on_change(informer, move |change, queue| {
             if let Some(object) = change.new.as_deref().filter(|object| is_wanted(object)) {
                 queue.add(ObjectKey::of(object));

@@ -83,6 +83,12 @@ impl Executor<'_> {
                 self.write(Method::DELETE, target, "", &options).await
             }
             Action::VerifyAbsent { target, uid } => self.verify_absent(target, uid).await,
+            Action::VerifyUnchanged { target, resource_version } => match self.get(target).await? {
+                Response::Object(live) if live["metadata"]["resourceVersion"] == json!(resource_version) => {
+                    Ok(Response::Empty)
+                }
+                _ => Err(ActionError::Conflict { request: format!("GET {}", target.path()) }),
+            },
             Action::Read { path } => Ok(match request::get(client, path).await {
                 Ok(object) => Response::Object(object),
                 Err(error) => Response::ReadFailed(error.to_string()),

@@ -1,7 +1,6 @@
 //! The worker loop that runs controllers under the leader lease. The upstream counterparts are each controller's
 //! `Run` and `processNextWorkItem`.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,12 +8,11 @@ use client::kube::Client;
 use client::retry_budget::is_refusal;
 use client::{HeldLease, ObjectKey, QueueGroup, Recorder, catch_panic, quarantine, while_held};
 use component_base::{Backoff, env};
-use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::action::{Action, ActionError, ActionResult, Target};
-use super::controller::{Controller, Plan, Queue, Runnable};
+use super::controller::{Queue, Runnable};
 use super::executor::Executor;
 use super::expectations::{CacheRef, Expectations};
 
@@ -29,6 +27,8 @@ const STALE_CACHE: Backoff = Backoff::new(CACHE_POLL_INTERVAL, Duration::from_se
 const REFUSED: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 /// The longest requeue delay. Delays come from specs, and the largest would overflow the clock.
 const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How often all keys are synced, in case no event handler has noticed a change. Matches upstream's `--min-resync-period`.
+const RESYNC_PERIOD: Duration = Duration::from_secs(12 * 3600);
 
 /// Creates a client whose writes carry the given term as their fence.
 pub type FencedClient = Arc<dyn Fn(HeldLease) -> Client + Send + Sync>;
@@ -68,9 +68,6 @@ async fn run_term(runnable: Arc<Runnable>, client: Client, held: HeldLease) {
     controller.set_lease_revision(revision);
     // Open the queue before listing keys, so that no change falls between the two.
     let _open = wiring.queue.open();
-    for key in wiring.initial_keys.iter().flat_map(|keys| keys()) {
-        wiring.queue.add(key);
-    }
     let recorder = Recorder::new(client.clone(), wiring.name, "");
     let expectations = Expectations::default();
     let (runnable, queue) = (runnable.clone(), wiring.queue.clone());
@@ -90,7 +87,12 @@ async fn run_term(runnable: Arc<Runnable>, client: Client, held: HeldLease) {
             }
         });
     }
-    while workers.join_next().await.is_some() {}
+    loop {
+        for key in wiring.initial_keys.iter().flat_map(|keys| keys()) {
+            wiring.queue.add(key);
+        }
+        tokio::time::sleep(RESYNC_PERIOD).await;
+    }
 }
 
 /// The state of one controller during one term.
@@ -118,11 +120,7 @@ impl Term {
             return;
         }
         let now = env::now();
-        let Some(plan) = try_plan(self.runnable.controller.as_ref(), key, now) else {
-            tracing::error!(controller = self.runnable.wiring.name, %key, "planning panicked; retrying");
-            self.queue.retry(key.clone());
-            return;
-        };
+        let plan = self.runnable.controller.plan(key, now);
         let on_result = |action: &Action, result: ActionResult<'_>| {
             if let Ok(response) = result {
                 self.expectations.record(key, action, response, &|target| self.cache_for(target));
@@ -167,29 +165,5 @@ impl Term {
                 self.queue.retry(key.clone());
             }
         }
-    }
-}
-
-/// Plans a sync and returns `None` on panic, so that one bad object cannot stop the whole controller.
-fn try_plan(controller: &dyn Controller, key: &ObjectKey, now: Timestamp) -> Option<Plan> {
-    // State shared between plans is behind locks and stays consistent across a panic.
-    catch_unwind(AssertUnwindSafe(|| controller.plan(key, now))).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A controller that panics on the key `bad`.
-    fn panicking(key: &ObjectKey, _: Timestamp) -> Plan {
-        assert_ne!(key.name, "bad");
-        Plan::default()
-    }
-
-    #[test]
-    fn panic_on_one_key_does_not_affect_others() {
-        let plan = |name: &str| try_plan(&panicking, &ObjectKey::new("ns", name), Timestamp::UNIX_EPOCH);
-        assert_eq!(plan("bad"), None);
-        assert_eq!(plan("good"), Some(Plan::default()));
     }
 }

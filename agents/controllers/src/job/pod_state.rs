@@ -6,16 +6,13 @@ use client::kube::ResourceExt;
 use serde_json::json;
 
 use crate::framework::action::Action;
+use crate::util::annotation;
 use crate::util::pod::{is_terminating, phase};
 
 /// The finalizer that keeps a pod until it has been counted.
 pub const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// The annotation and label that hold a pod's completion index.
 pub const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
-
-pub(super) fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
-    pod.metadata.annotations.as_ref()?.get(key).map(String::as_str)
-}
 
 /// Returns the pod's completion index.
 pub fn completion_index(pod: &Pod) -> Option<i32> {

@@ -15,11 +15,12 @@ use serde_json::{Value, json};
 
 use super::indexes::Indexes;
 use super::pod_state::{
-    self, COMPLETION_INDEX, TRACKING_FINALIZER, annotation, completion_index, is_failed, replaces_failed_only,
+    self, COMPLETION_INDEX, TRACKING_FINALIZER, completion_index, is_failed, replaces_failed_only,
 };
 use super::policy::{self, FailureEffect};
 use super::sync::JobSync;
 use crate::framework::action::Action;
+use crate::util::annotation;
 use crate::util::burst::Burst;
 use crate::util::future_times::FutureTimes;
 use crate::util::pod::{

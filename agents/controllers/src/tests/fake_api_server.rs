@@ -71,6 +71,16 @@ impl State {
         object
     }
 
+    fn create(&mut self, collection: &str, mut object: Value) -> Value {
+        if let Some(prefix) =
+            object["metadata"]["generateName"].as_str().filter(|_| object["metadata"]["name"].is_null())
+        {
+            object["metadata"]["name"] = json!(format!("{prefix}{}", self.revision));
+        }
+        object["metadata"]["uid"] = object["metadata"]["name"].clone();
+        self.write(collection, object)
+    }
+
     fn delete(&mut self, collection: &str, mut object: Value) -> Value {
         object["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         self.write(collection, object)
@@ -102,6 +112,9 @@ impl State {
     }
 
     fn handle(&mut self, method: &Method, collection: &str, name: Option<&str>, body: Value) -> (u16, Value) {
+        if method == Method::POST {
+            return (201, self.create(collection, body));
+        }
         let Some(name) = name else {
             let items = self.list(collection);
             if method == Method::DELETE {
@@ -120,6 +133,10 @@ impl State {
                 json!({"status": "Failure", "code": 404, "reason": "NotFound", "details": {"name": name}}),
             );
         };
+        let expected = &body["metadata"]["resourceVersion"];
+        if !expected.is_null() && *expected != object["metadata"]["resourceVersion"] {
+            return (409, json!({"status": "Failure", "code": 409, "reason": "Conflict"}));
+        }
         let object = match *method {
             Method::DELETE => self.delete(collection, object),
             Method::PUT => self.write(collection, body),
@@ -145,11 +162,22 @@ impl FakeApiServer {
     /// Creates an object whose UID equals its name.
     pub(super) fn create(&self, kind: Kind, name: &str, mut object: Value) {
         object["metadata"]["name"] = json!(name);
-        object["metadata"]["uid"] = json!(name);
-        if !matches!(kind, ("", "Namespace" | "Node")) && object["metadata"]["namespace"].is_null() {
+        if !matches!(kind, ("", "Namespace" | "Node" | "PersistentVolume"))
+            && object["metadata"]["namespace"].is_null()
+        {
             object["metadata"]["namespace"] = json!("ns");
         }
+        self.state().create(&collection(kind), object);
+    }
+
+    pub(super) fn update(&self, kind: Kind, name: &str, change: impl FnOnce(&mut Value)) {
+        let mut object = self.get(kind, name).expect("object exists");
+        change(&mut object);
         self.state().write(&collection(kind), object);
+    }
+
+    pub(super) fn list(&self, kind: Kind) -> Vec<Value> {
+        self.state().list(&collection(kind))
     }
 
     pub(super) fn get(&self, kind: Kind, name: &str) -> Option<Value> {

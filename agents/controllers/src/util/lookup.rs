@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use client::informer::{Index, IndexValue, Kind};
-use client::k8s_openapi::api::core::v1::Pod;
+use client::k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use client::kube::ResourceExt;
 use client::volume_claims::claim_names;
 use client::{Informer, ObjectKey};
@@ -41,6 +41,11 @@ pub fn index_pods(pods: &Informer<Pod>) {
 pub fn keys_where<K: Kind>(objects: &Informer<K>, is_wanted: fn(&K) -> bool) -> Vec<ObjectKey> {
     let objects = objects.list();
     objects.iter().filter(|object| is_wanted(object)).map(|object| ObjectKey::of(object.as_ref())).collect()
+}
+
+/// Returns the taints of a node.
+pub fn taints(node: &Node) -> impl Iterator<Item = &Taint> {
+    node.spec.iter().flat_map(|spec| spec.taints.iter().flatten())
 }
 
 /// Returns the pods that are bound to a node.

@@ -243,8 +243,7 @@ fn created(pod: &Pod) -> Option<Timestamp> {
 }
 
 fn deletion_cost(pod: &Pod) -> i32 {
-    let annotations = pod.metadata.annotations.as_ref();
-    annotations.and_then(|all| all.get(DELETION_COST)).and_then(|cost| cost.parse().ok()).unwrap_or(0)
+    super::annotation(pod, DELETION_COST).and_then(|cost| cost.parse().ok()).unwrap_or(0)
 }
 
 fn restarts(pod: &Pod) -> i32 {

@@ -30,7 +30,7 @@ use crate::util::future_times::FutureTimes;
 use crate::util::lookup;
 use crate::util::pod::{is_finished, is_terminating, node_name};
 
-/// The time after which a volume is detached from a node that is not ready, as upstream.
+/// The time after which a volume is detached from a node that is not ready. Upstream counts it from the pod's deletion.
 const UNMOUNT_WAIT_MAX: Duration = Duration::from_secs(360);
 /// The time after which pods are told that no attacher has responded, as upstream.
 const ATTACH_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -113,16 +113,17 @@ impl VolumeAttacher {
         });
         let claims = self.claims.clone();
         self.pods.on_change(move |change| {
-            let Some(pod) = change.latest() else { return };
-            if change.old.as_deref().and_then(needed_on_node)
-                == change.new.as_deref().and_then(needed_on_node)
-            {
+            // After a relist, an update can be another pod of the same name.
+            let need = |pod| Some((needed_on_node(pod)?, &pod.metadata.uid));
+            if change.old.as_deref().and_then(need) == change.new.as_deref().and_then(need) {
                 return;
             }
-            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-            for name in claim_names(pod) {
-                if let Some(claim) = claims.get(&ObjectKey::new(namespace, name)) {
-                    enqueue_volume(volume_name(&claim));
+            for pod in change.old.iter().chain(&change.new) {
+                let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+                for name in claim_names(pod) {
+                    if let Some(claim) = claims.get(&ObjectKey::new(namespace, name)) {
+                        enqueue_volume(volume_name(&claim));
+                    }
                 }
             }
         });
@@ -241,7 +242,7 @@ pub fn plan(view: &View<'_>) -> Plan {
                 let node = view.nodes.iter().find(|found| found.metadata.name.as_deref() == Some(node));
                 match node.and_then(|node| detach_delay(csi, node, view.future_times, view.now)) {
                     Some(delay) => delays.push(delay),
-                    None => actions.push(Action::delete(attachment.as_ref(), "")),
+                    None => actions.extend(detach(attachment, node)),
                 }
             }
             _ => {}
@@ -300,10 +301,16 @@ fn plan_orphans(
         });
         match delay {
             Some(delay) => delays.push(delay),
-            None => actions.push(Action::delete(attachment.as_ref(), "")),
+            None => actions.extend(detach(attachment, node)),
         }
     }
     Plan { actions, requeue_after: delays.into_iter().min() }
+}
+
+/// Deletes an attachment, unless the cache has missed a change of its node, which may have mounted the volume.
+fn detach(attachment: &VolumeAttachment, node: Option<&Arc<Node>>) -> impl Iterator<Item = Action> {
+    let verify = node.map(|node| Action::verify_unchanged(node.as_ref()));
+    verify.into_iter().chain([Action::delete(attachment, "")])
 }
 
 /// Returns the attach error of a volume that is not attached.

@@ -23,7 +23,7 @@ use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
 
 /// The resync period for pending claims. Matches upstream.
-const RESYNC: Duration = Duration::from_secs(15);
+pub(super) const RESYNC: Duration = Duration::from_secs(15);
 /// The annotations that mark a default StorageClass.
 const IS_DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];

@@ -42,8 +42,8 @@ pub fn controller(informers: &Informers) -> Runnable {
         }
     });
     builder.on_change(&pods, move |change, queue| {
-        if let (None, Some(pod)) = (&change.old, &change.new)
-            && has_ephemeral(pod)
+        if let Some(pod) = change.new.as_ref().filter(|pod| has_ephemeral(pod))
+            && change.old.as_ref().is_none_or(|old| old.metadata.uid != pod.metadata.uid)
         {
             queue.add(ObjectKey::of(pod.as_ref()));
         }

@@ -3,6 +3,7 @@
 //! and `vacprotection` in `pkg/controller/volume`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -26,6 +27,8 @@ pub const VOLUME: &str = "kubernetes.io/pv-protection";
 pub const CLAIM: &str = "kubernetes.io/pvc-protection";
 /// The finalizer that protects a VolumeAttributesClass in use.
 pub const ATTRIBUTES_CLASS: &str = "kubernetes.io/vac-protection";
+/// The delay while the cache of pods is older than a deleted claim. A bookmark advances an idle cache within 100 ms.
+const POD_CACHE_WAIT: Duration = Duration::from_millis(300);
 
 /// Creates the controller that removes the finalizer from deleted volumes that are not bound.
 pub fn volume_controller(informers: &Informers) -> Runnable {
@@ -57,6 +60,11 @@ pub fn claim_controller(informers: &Informers) -> Runnable {
     });
     builder.plan_with(move |key, now| {
         let Some(claim) = claims.get(key) else { return Plan::default() };
+        // The cache may lack a pod that began to use the claim before its deletion.
+        let version = claim.metadata.resource_version.as_deref().and_then(|version| version.parse().ok());
+        if claim.metadata.deletion_timestamp.is_some() && version > Some(pods.synced_version()) {
+            return Plan { actions: Vec::new(), requeue_after: Some(POD_CACHE_WAIT) };
+        }
         let pods = lookup::pods_with_claim(&pods, &key.namespace, &key.name);
         let action = match claim.metadata.deletion_timestamp {
             Some(_) => protect(claim.as_ref(), CLAIM, is_used(&claim, &pods)),

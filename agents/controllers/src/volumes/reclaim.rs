@@ -8,11 +8,13 @@ use client::volume_claims::{
 use client::{Informers, ObjectKey};
 use serde_json::{Value, json};
 
+use super::binder::RESYNC;
 use super::provision::ON_NODE;
 use super::{claim_key, patch, patch_status, volume_phase};
 use crate::framework::action::{Action, Target};
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Plan, Runnable};
+use crate::util::annotation;
 
 /// The volume annotation that records that its node was asked to remove the directory.
 const REMOVAL_REQUESTED: &str = "xebec.io/removal-asked";
@@ -47,7 +49,9 @@ pub fn controller(informers: &Informers) -> Runnable {
         let Some(volume) = volumes.get(key) else { return Plan::default() };
         let claim = claim_key(&volume).and_then(|claim| claims.get(&claim));
         let node = location(&volume).and_then(|(node, _)| nodes.get(&ObjectKey::new("", node)));
-        plan(&volume, claim.as_deref(), node.as_deref()).into()
+        // A claim that does not name a volume yet cannot enqueue this one.
+        let requeue_after = claim.as_ref().filter(|claim| volume_name(claim).is_empty()).map(|_| RESYNC);
+        Plan { actions: plan(&volume, claim.as_deref(), node.as_deref()), requeue_after }
     })
 }
 
@@ -69,7 +73,8 @@ pub fn plan(
         if volume_phase(volume) == wanted {
             return Vec::new();
         }
-        vec![patch_status(volume, json!({"phase": wanted}))]
+        // A provisioner deletes a released volume, so this must fail if the volume has got another claim.
+        vec![Action::patch_exact(volume, "status", json!({"status": {"phase": wanted}}))]
     };
     let claim_ref = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
     let Some(claim_ref) = claim_ref else { return phase("Available") };
@@ -89,10 +94,10 @@ pub fn plan(
             let is_last_chance =
                 volume.metadata.deletion_timestamp.is_some() && policy(volume) == Some("Delete");
             if let (Some((_, dir)), Some(node)) = (location(volume).filter(|_| is_last_chance), node) {
-                let Some(requested) = request_removal(node, dir) else { return Vec::new() };
+                let Some(requested) = request_removal(volume, node, dir) else { return Vec::new() };
                 actions.extend(requested);
             }
-            actions.push(patch_status(volume, json!({"phase": "Released"})));
+            actions.extend(phase("Released"));
             return actions;
         }
         return reclaim(volume, node);
@@ -106,7 +111,8 @@ pub fn plan(
         return phase("Bound");
     }
     // The claim is bound to a different volume.
-    if annotation(volume, PROVISIONED_BY) == Some(LOCAL_PATH) {
+    let provisioner = annotation(volume, PROVISIONED_BY);
+    if provisioner == Some(LOCAL_PATH) || (provisioner.is_some() && policy(volume) == Some("Delete")) {
         return if volume_phase(volume) == "Released" { reclaim(volume, node) } else { phase("Released") };
     }
     if annotation(volume, BOUND_BY_CONTROLLER).is_some() {
@@ -114,10 +120,6 @@ pub fn plan(
         return vec![patch(volume, free)];
     }
     vec![patch(volume, json!({"spec": {"claimRef": {"uid": Value::Null, "resourceVersion": Value::Null}}}))]
-}
-
-fn annotation<'a>(volume: &'a PersistentVolume, key: &str) -> Option<&'a str> {
-    volume.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
 fn policy(volume: &PersistentVolume) -> Option<&str> {
@@ -167,7 +169,7 @@ fn remove(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
         (true, true) => Vec::new(),
         (true, false) => vec![Action::delete(volume, "")],
         (false, _) => {
-            let Some(mut actions) = request_removal(node, dir) else { return Vec::new() };
+            let Some(mut actions) = request_removal(volume, node, dir) else { return Vec::new() };
             actions.push(patch(volume, json!({"metadata": {"annotations": {REMOVAL_REQUESTED: "yes"}}})));
             actions
         }
@@ -176,7 +178,7 @@ fn remove(volume: &PersistentVolume, node: Option<&Node>) -> Vec<Action> {
 
 /// Asks a node to remove a directory. Returns `None` if too many removals are pending; the node's volumes are
 /// requeued when one completes.
-fn request_removal(node: &Node, dir: &str) -> Option<Vec<Action>> {
+fn request_removal(volume: &PersistentVolume, node: &Node, dir: &str) -> Option<Vec<Action>> {
     let mut listed = dirs_to_remove(node);
     if listed.contains(&dir) {
         return Some(Vec::new());
@@ -186,7 +188,7 @@ fn request_removal(node: &Node, dir: &str) -> Option<Vec<Action>> {
     }
     listed.push(dir);
     let names = json!({REMOVE_DIRS: listed.join(",")});
-    Some(vec![patch(node, json!({"metadata": {"annotations": names}}))])
+    Some(vec![Action::verify_unchanged(volume), patch(node, json!({"metadata": {"annotations": names}}))])
 }
 
 #[cfg(test)]
@@ -226,6 +228,7 @@ mod tests {
             Action::Patch { .. } => Some("asked"),
             Action::Delete { .. } => Some("deleted"),
             Action::VerifyAbsent { .. } => Some("verified"),
+            Action::VerifyUnchanged { .. } => Some("unchanged"),
             Action::Event { reason, .. } => Some(*reason),
             other => panic!("unexpected action: {other:?}"),
         };
@@ -277,8 +280,8 @@ mod tests {
             let described: Vec<String> = plan(&volume, None, node.as_ref()).iter().map(describe).collect();
             assert_eq!(described, expected, "{requested} {listed:?}");
         };
-        check(false, Some(""), &["pvc-u_ns_data", "asked"]);
-        check(false, Some("other"), &["other,pvc-u_ns_data", "asked"]);
+        check(false, Some(""), &["unchanged", "pvc-u_ns_data", "asked"]);
+        check(false, Some("other"), &["unchanged", "other,pvc-u_ns_data", "asked"]);
         check(false, Some("pvc-u_ns_data"), &["asked"]);
         check(true, Some("other,pvc-u_ns_data"), &[]);
         check(true, Some("other"), &["deleted"]);
@@ -299,7 +302,7 @@ mod tests {
             let described: Vec<String> = plan(&volume, None, Some(&node)).iter().map(describe).collect();
             assert_eq!(described, expected, "{policy}");
         };
-        check("Delete", &["verified", "pvc-u_ns_data", "Released"]);
+        check("Delete", &["verified", "unchanged", "pvc-u_ns_data", "Released"]);
         check("Retain", &["verified", "Released"]);
     }
 }

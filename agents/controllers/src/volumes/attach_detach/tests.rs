@@ -107,7 +107,7 @@ fn describe_plan_with(
         }
         other => panic!("unexpected action: {other:?}"),
     };
-    actions.iter().map(describe).collect()
+    actions.iter().filter(|action| !matches!(action, Action::VerifyUnchanged { .. })).map(describe).collect()
 }
 
 #[test]
@@ -122,7 +122,8 @@ fn a_deleted_volume_is_detached_once_its_node_has_unmounted_it() {
             &FutureTimes::default(),
             Timestamp::UNIX_EPOCH,
         );
-        assert_eq!(plan.actions.len(), deletions, "{handle}");
+        let deleted = plan.actions.iter().filter(|action| matches!(action, Action::Delete { .. }));
+        assert_eq!(deleted.count(), deletions, "{handle}");
     }
 }
 
