@@ -130,6 +130,10 @@ async fn run_job(context: &Context, random: &mut Rng) {
     send(context, Method::POST, JOBS, Some(job(&name, 100))).await;
     sleep(Duration::from_millis(random.u64(..1000))).await;
     if random.bool() {
+        if random.bool() {
+            // By default, this orphans the pods.
+            send(context, Method::DELETE, &format!("{JOBS}/{name}"), None).await;
+        }
         delete_pods(context, &name).await;
     } else {
         send(context, Method::PATCH, &format!("{JOBS}/{name}"), Some(json!({"spec": {"parallelism": 1}})))
