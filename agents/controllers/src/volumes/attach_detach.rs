@@ -114,8 +114,8 @@ impl VolumeAttacher {
         let claims = self.claims.clone();
         self.pods.on_change(move |change| {
             // After a relist, an update can be another pod of the same name.
-            let need = |pod| Some((needed_on_node(pod)?, &pod.metadata.uid));
-            if change.old.as_deref().and_then(need) == change.new.as_deref().and_then(need) {
+            let need = |pod| (needed_on_node(pod), &pod.metadata.uid);
+            if change.old.as_deref().map(need) == change.new.as_deref().map(need) {
                 return;
             }
             for pod in change.old.iter().chain(&change.new) {
