@@ -130,18 +130,21 @@ picture: build
 	ACCEPTANCE=$(CARGO_TARGET_DIR)/picture.md $(MAKE) scenarios FILTER=cli::dashboard_page
 	cp $(CARGO_TARGET_DIR)/dashboard-past-1440.png docs/images/dashboard.png
 
+# The runs of upstream's tests share one directory, so a second run waits. It would otherwise remove the first's cluster.
+UPSTREAM_TESTS = flock --close $(CARGO_TARGET_DIR)/conformance.lock tests/e2e/scripts/conformance $(CARGO_TARGET_DIR)
+
 # Upstream's conformance suite; reports go to target/conformance/. The images are local stand-ins unless
 # REAL_IMAGES=1.
 conformance: build
 	@.ci/packages conformance
-	XEBEC=$(XEBEC) tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
+	XEBEC=$(XEBEC) $(UPSTREAM_TESTS) '$(FOCUS)'
 
 # Upstream's other e2e tests that need no opt-in feature, cloud or SSH, judged against the list of expected failures.
 e2e: build
 	@.ci/packages conformance
 	XEBEC=$(XEBEC) LABELS='$(E2E_LABELS)$(if $(E2E_SHARE), && $(E2E_SHARE))' SKIP='$(E2E_SKIP)' TIMEOUT=$${TIMEOUT:-8h} \
 	  EXPECTED_FAILURES=tests/e2e/testdata/e2e-expected-failures.txt \
-	  tests/e2e/scripts/conformance $(CARGO_TARGET_DIR) '$(FOCUS)'
+	  $(UPSTREAM_TESTS) '$(FOCUS)'
 
 # Those tests of `make e2e` that need NFS or cgroup v2, in a QEMU guest.
 e2e-guest:
