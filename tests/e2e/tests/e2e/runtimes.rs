@@ -22,6 +22,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] =
 pub(crate) const GUEST_SCENARIOS: &[Scenario] =
     &[Scenario { name: "runtimes::upstream_kubelet", run: upstream_kubelet }];
 
+const UPSTREAM_KUBELET_SYSCTLS: [&str; 3] = ["kernel.panic", "kernel.panic_on_oops", "vm.overcommit_memory"];
 const READY: &str = ".status.conditions[?(@.type=='Ready')].status";
 
 fn run(command: &mut Command) -> Result<String> {
@@ -175,7 +176,8 @@ fn upstream_kubelet() -> Result<()> {
     command.args(["--config=config", "--bootstrap-kubeconfig=bootstrap", "--kubeconfig=kubeconfig"]);
     command.args(["--hostname-override=upstream", "--node-ip", far.host.address()]);
     command.arg("--root-dir").arg(&dir).arg("--cert-dir").arg(dir.join("pki"));
-    let _kubelet = ChildGuard(command.stderr(File::create(dir.join("log"))?).spawn()?);
+    let sysctls = run(Command::new("sysctl").args(UPSTREAM_KUBELET_SYSCTLS))?;
+    let kubelet = ChildGuard(command.stderr(File::create(dir.join("log"))?).spawn()?);
     let outcome = wait_for_value(&kubectl, &["node", "upstream"], READY, "True").and_then(|()| {
         note(get(&kubectl, &["node", "upstream"], ".status.nodeInfo.kubeletVersion")?);
         // As upstream, a serving certificate with IP addresses needs an administrator's approval.
@@ -189,5 +191,17 @@ fn upstream_kubelet() -> Result<()> {
         run_pod(&kubectl, "app", &cluster.registry()?, "upstream")?;
         kubectl.ok(&["delete", "pod", "app", "--timeout=120s"]).map(drop)
     });
-    outcome.with_context(|| run(Command::new("tail").arg("-n30").arg(dir.join("log"))).unwrap_or_default())
+    outcome
+        .with_context(|| run(Command::new("tail").arg("-n30").arg(dir.join("log"))).unwrap_or_default())?;
+    drop(kubelet);
+    clean_up_after_upstream_kubelet(&sysctls)
+}
+
+/// Restores `sysctls`, which is the output of `sysctl`, and removes the logs and cgroups of upstream's kubelet. That
+/// kubelet has no teardown, and the comparison of the host's state would attribute its changes to Xebec.
+fn clean_up_after_upstream_kubelet(sysctls: &str) -> Result<()> {
+    let script = r#"echo "$0" | sysctl --load=-
+        rm -rf /var/log/pods/upstream_app_* /var/log/containers/app_upstream_*
+        find /sys/fs/cgroup/kubepods -type d -delete"#;
+    run(Command::new("sh").args(["-ec", script, sysctls])).map(drop)
 }
