@@ -3,7 +3,7 @@
 import os
 import re
 import shutil
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from common import SCRIPTS, Failure, output, quote, read
 
@@ -69,6 +69,8 @@ class Part:
     build: str = ""
     # The time after which a piece is stopped, and fails.
     minutes_max: int = 90
+    # Further `files` on which only one piece depends, by its name in `commands`.
+    piece_files: dict[str, str] = field(default_factory=dict)
 
     def pieces(self):
         """Returns the command of each piece, by the piece's full name."""
@@ -76,10 +78,11 @@ class Part:
             return {self.name: self.commands}
         return {f"{self.name}::{piece}": command for piece, command in self.commands.items()}
 
-    def paths(self):
-        """Returns the absolute paths that `files` matches."""
+    def paths(self, piece):
+        """Returns the absolute paths of the test files of a piece, given its full name."""
+        own_files = self.piece_files.get(piece.partition("::")[2], "")
         paths = set()
-        for pattern in self.files.split():
+        for pattern in f"{self.files} {own_files}".split():
             matches = [path.resolve() for path in TESTS.glob(pattern)]
             if not matches:
                 raise Failure(f"the part {self.name} depends on {pattern}, which does not exist; correct {__file__}")
@@ -100,13 +103,13 @@ class Part:
         return None
 
 
-def scenario_files(*groups):
-    """Returns the files of groups of scenarios: their data, their modules, what those import, and the harness."""
+def scenario_files(group):
+    """Returns the files of a group of scenarios: its data, its modules, what those import, and the harness."""
     directory = TESTS / "tests/e2e"
-    files = ["src", "scripts/sandbox", "scripts/registry", *(SCENARIO_FILES.get(group, "") for group in groups)]
+    files = ["src", "scripts/sandbox", "scripts/registry", SCENARIO_FILES.get(group, "")]
     modules = []
     for file in directory.glob("*.rs"):
-        if any(f'name: "{group}::' in read(file) or file.stem == group for group in groups):
+        if f'name: "{group}::' in read(file) or file.stem == group:
             modules.append(file.stem)
     # The list grows while the loop runs, so imports of imports are found too.
     for module in modules:
@@ -188,13 +191,18 @@ def upstream_parts():
     ]
 
 
-def trial_part(name, files, trials=(), needs="", lines=10):
-    """Returns a part that runs `trials` of tests/e2e/systemd, or else the one trial of the same name."""
+def trial_part(name, files="", trials=None, needs="", lines=10):
+    """Returns a part that runs `trials` of tests/e2e/systemd, or else the one trial of the same name.
+
+    `trials` maps the name of each trial to the files that it alone uses.
+    """
     template = '"$SCRIPTS/systemd" "$TARGET" {}'
     files += " scripts/systemd systemd/trial.py systemd/machines.py systemd/programs.py ../../cli/xebec/packaging"
-    files += "".join(f" systemd/{trial}" for trial in trials or [name])
-    commands = each(trials, template) if trials else template.format(name)
-    return Part(name, commands, files, f"root systemd-nspawn {needs}", lines)
+    needs = f"root systemd-nspawn {needs}"
+    if not trials:
+        return Part(name, template.format(name), f"{files} systemd/{name}", needs, lines)
+    piece_files = {trial: f"systemd/{trial} {own_files}" for trial, own_files in trials.items()}
+    return Part(name, each(trials, template), files, needs, lines, piece_files=piece_files)
 
 
 def reference_cluster_parts():
@@ -218,6 +226,8 @@ def reference_cluster_parts():
 
 def host_parts():
     networks = f"systemd/networks.py {DOCS}/guide/networking.md"
+    multi_host = f"{DOCS}/guide/multi-host.md"
+    trials = {"install": multi_host, "upgrade": f"{multi_host} {DOCS}/guide/upgrade.md", "power-cuts": ""}
     cross = 'make --no-print-directory binary-arm64 PROFILE="${ARM64_PROFILE:-release}"'
     # The scenario switches the members of a store between the architectures under load.
     arm64 = f"""
@@ -230,15 +240,15 @@ def host_parts():
     return [
         Part("guides", '"$SCRIPTS/guides" "$TARGET"',
              f"scripts/guides testdata/guides.toml ../../Makefile ../../README.md {DOCS}", lines=None),
-        trial_part("systemd", f"{DOCS}/guide/multi-host.md {DOCS}/guide/upgrade.md",
-                   trials=["install", "upgrade", "power-cuts"], needs="qemu-system-x86_64", lines=30),
+        trial_part("systemd", trials=trials, needs="qemu-system-x86_64", lines=30),
         *reference_cluster_parts(),
         trial_part("flannel", f"{networks} testdata/flannel-plugin-stand-in"),
         trial_part("cilium", f"{networks} go/cilium", needs="micromamba /sys/kernel/btf/vmlinux"),
         trial_part("opa", f"go/opa {DOCS}/guide/extending-the-api.md"),
         trial_part("keycloak", f"{DOCS}/guide/identity.md", needs="mvn java"),
         Part("cgroup-v2", each(GUEST_SCENARIOS, MAKE + " cgroup-v2 SCENARIOS={}::"),
-             f"scripts/cgroup-v2 scripts/*guest {scenario_files(*GUEST_SCENARIOS)}", needs="root qemu-system-x86_64"),
+             "scripts/cgroup-v2 scripts/*guest", needs="root qemu-system-x86_64",
+             piece_files={group: scenario_files(group) for group in GUEST_SCENARIOS}),
         Part("arm64", arm64, f"scripts/arm64 {scenario_files('membership')}", lines=12, build=cross),
         Part("reproducible", '"$SCRIPTS/reproducible" "$XEBEC" "$TARGET"', "scripts/reproducible ../../Makefile",
              needs="", lines=1),
