@@ -191,7 +191,7 @@ def upstream_parts():
     ]
 
 
-def trial_part(name, files="", trials=None, needs="", lines=10):
+def trial_part(name, files, trials=None, needs="", lines=10):
     """Returns a part that runs `trials` of tests/e2e/systemd, or else the one trial of the same name.
 
     `trials` maps the name of each trial to the files that it alone uses.
@@ -226,8 +226,7 @@ def reference_cluster_parts():
 
 def host_parts():
     networks = f"systemd/networks.py {DOCS}/guide/networking.md"
-    multi_host = f"{DOCS}/guide/multi-host.md"
-    trials = {"install": multi_host, "upgrade": f"{multi_host} {DOCS}/guide/upgrade.md", "power-cuts": ""}
+    trials = {"install": "", "upgrade": f"{DOCS}/guide/upgrade.md", "power-cuts": ""}
     cross = 'make --no-print-directory binary-arm64 PROFILE="${ARM64_PROFILE:-release}"'
     # The scenario switches the members of a store between the architectures under load.
     arm64 = f"""
@@ -240,7 +239,7 @@ def host_parts():
     return [
         Part("guides", '"$SCRIPTS/guides" "$TARGET"',
              f"scripts/guides testdata/guides.toml ../../Makefile ../../README.md {DOCS}", lines=None),
-        trial_part("systemd", trials=trials, needs="qemu-system-x86_64", lines=30),
+        trial_part("systemd", f"{DOCS}/guide/multi-host.md", trials, needs="qemu-system-x86_64", lines=30),
         *reference_cluster_parts(),
         trial_part("flannel", f"{networks} testdata/flannel-plugin-stand-in"),
         trial_part("cilium", f"{networks} go/cilium", needs="micromamba /sys/kernel/btf/vmlinux"),
