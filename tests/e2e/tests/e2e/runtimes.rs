@@ -189,7 +189,8 @@ fn upstream_kubelet() -> Result<()> {
             kubectl.ok(&["get", "--raw", "/api/v1/nodes/upstream/proxy/healthz"])
         })?;
         run_pod(&kubectl, "app", &cluster.registry()?, "upstream")?;
-        kubectl.ok(&["delete", "pod", "app", "--timeout=120s"]).map(drop)
+        // Without a grace period, the Pod would be gone before the kubelet has stopped its containers.
+        kubectl.ok(&["delete", "pod", "app", "--grace-period=1", "--timeout=120s"]).map(drop)
     });
     outcome
         .with_context(|| run(Command::new("tail").arg("-n30").arg(dir.join("log"))).unwrap_or_default())?;
