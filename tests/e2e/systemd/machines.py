@@ -50,6 +50,8 @@ class Machine(Host):
         run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_journal_init", self.image, "16G")
         self.mount()
         self.configure()
+        # A power cut before the kernel's first writeback would otherwise lose the host's address.
+        run("sync", "--file-system", self.disk)
 
     def mount(self):
         # What a cut loses is the page cache of this file system, so the image itself need not be synced.
