@@ -85,6 +85,8 @@ struct Core {
     /// The period at which snapshot chunks are lost, or 0, and the number of chunks sent.
     chunk_loss: (u64, u64),
     links: Links,
+    /// The time since the start of the run at which the most delayed message arrives.
+    last_arrival: Duration,
 }
 
 /// A request or a reply in transit.
@@ -106,6 +108,7 @@ impl SimNet {
             cuts: BTreeSet::new(),
             chunk_loss: (0, 0),
             links: Links::default(),
+            last_arrival: Duration::ZERO,
         };
         SimNet { core: Arc::new(Mutex::new(core)) }
     }
@@ -223,7 +226,7 @@ impl SimNet {
             return None;
         }
         self.transmit(&message, is_canceled).await?;
-        SimRuntime::sleep(latency?).await;
+        self.propagate(latency?).await;
         self.pass_hold(&message).await;
         if !self.reaches(from, to) {
             record(format_args!("{what} {method:?} {from} to {to} is cut off"));
@@ -231,6 +234,18 @@ impl SimNet {
         }
         record(format_args!("{what} {method:?} {from} to {to} arrives"));
         Some(())
+    }
+
+    /// Waits for the latency of a message, and records when that ends.
+    async fn propagate(&self, latency: Duration) {
+        let last_arrival = Executor::current().elapsed() + latency.max(self.remaining_latency());
+        self.core().last_arrival = last_arrival;
+        SimRuntime::sleep(latency).await;
+    }
+
+    /// Returns the time until the latency of every message in flight has passed.
+    pub(crate) fn remaining_latency(&self) -> Duration {
+        self.core().last_arrival.saturating_sub(Executor::current().elapsed())
     }
 
     /// Delivers a call to its target and the reply to the caller.

@@ -19,7 +19,8 @@ const RATE_MIN: u64 = 30_000;
 pub(super) async fn run(cluster: &Cluster, rng: &mut SimRng) -> Result<(), Finding> {
     let (world, all) = (cluster.world(), cluster.members());
     // Let the calls time out that were lost before the network became reliable.
-    cluster.sleep(2 * ALLOWANCE).await;
+    // A delayed write must also complete first, because the bounds below leave time for only one large value.
+    cluster.sleep(ALLOWANCE.max(world.net().remaining_latency()) + ALLOWANCE).await;
     let bytes = cluster.parameters.value_bytes_max;
     let rate = RATE_MIN.max(bytes as u64 / (1 + rng.below(20)));
     let copy_time = Duration::from_millis(bytes as u64 * 1000 / rate);
