@@ -7,7 +7,7 @@ pub mod verdict;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use component_base::env;
 use component_base::health;
 use endpoints::leader::Leader;
@@ -20,14 +20,14 @@ use jiff::Timestamp;
 use rest::agreement::{Progress, STUCK_AFTER, Sample, divergence};
 use serde::Serialize;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::host_certificates::CertificateStatus;
 use crate::bootstrap::local_cluster::ClusterDir;
 use crate::clients::admin::{Admin, HistoryStart, Masters};
 use crate::clients::backups::{BACKUP_STATUS_PATH, BackupStatus};
-use crate::clients::certificates;
+use crate::clients::certificates::{self, CERTIFICATES_PATH};
 use crate::files;
 
 pub use self::nodes::Node;
@@ -37,8 +37,6 @@ pub use self::verdict::Verdict;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The time allowed for a second round of queries, if the first has shown that masters are slow.
 const SLOW_QUERY_TIMEOUT: Duration = Duration::from_secs(8);
-/// The time which a master gets to check its certificates.
-const CERTIFICATES_TIMEOUT: Duration = Duration::from_secs(1);
 /// The role of a master that did not respond.
 pub const UNREACHABLE: &str = "Unreachable";
 /// The role of a master that has answered some queries, but not all of them in time.
@@ -141,6 +139,9 @@ pub struct MasterReport {
     /// Its certificates that are invalid or expire within 30 days.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<CertificateStatus>,
+    /// Why its certificates could not be checked, although it reported its status.
+    #[serde(rename = "certificatesError", skip_serializing_if = "Option::is_none")]
+    pub certificates_error: Option<String>,
     /// The health of its background jobs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tasks: Vec<health::Report>,
@@ -238,19 +239,23 @@ async fn survey(cluster_dir: Option<&ClusterDir>, masters: &Masters, admin: &Adm
     let deadline = Instant::now() + if round == Round::First { QUERY_TIMEOUT } else { SLOW_QUERY_TIMEOUT };
     let nodes = OnceCell::new();
     let history = OnceCell::new();
-    let queries = masters.urls.iter().map(async |(name, url)| {
-        // The first request opens the connection, and takes the others with it if it is dropped meanwhile. It must
-        // therefore be one that waits until the deadline.
-        let ((mut member, lease), certificates) = tokio::join!(
-            Box::pin(query_master(cluster_dir, admin, name, url, deadline)),
-            certificate_problems(admin, url)
-        );
-        member.certificates = certificates;
+    let query = async |name: &str, url: &str| {
+        let (member, lease) = Box::pin(query_master(cluster_dir, admin, name, url, deadline)).await;
         if member.ready {
             // The verdict reports it if no master lists the nodes.
             let _ = timeout_at(deadline, nodes.get_or_try_init(|| admin.nodes(url))).await;
             let _ =
                 timeout_at(deadline, history.get_or_try_init(|| Box::pin(admin.history_start(url)))).await;
+        }
+        (member, lease)
+    };
+    let queries = masters.urls.iter().map(async |(name, url)| {
+        // The check of the certificates reads files that may hang, so no other query waits for it.
+        let check = timeout_at(deadline, certificate_problems(admin, url));
+        let ((mut member, lease), checked) = tokio::join!(query(name, url), check);
+        match checked.context("no response in time").flatten() {
+            Ok(problems) => member.certificates = problems,
+            Err(error) => member.certificates_error = member.replica.is_some().then(|| error.to_string()),
         }
         (member, lease)
     });
@@ -314,12 +319,15 @@ async fn find_disagreements(admin: &Admin, members: &[MasterReport]) -> Vec<Stri
     problems
 }
 
-/// Asks a master about its certificates. Its files may hang, and only administrators may ask, so failures are ignored.
-async fn certificate_problems(admin: &Admin, url: &str) -> Vec<CertificateStatus> {
-    let asked = timeout(CERTIFICATES_TIMEOUT, certificates::call(admin, url, &certificates::Request::Status));
-    let Ok(Ok(mut report)) = asked.await else { return Vec::new() };
-    report.certificates.retain(|certificate| certificate.problem.is_some());
-    report.certificates
+/// Asks a master which of its certificates have a problem. Returns none to a user who is not an administrator.
+async fn certificate_problems(admin: &Admin, url: &str) -> Result<Vec<CertificateStatus>> {
+    let reply = admin.post(url, CERTIFICATES_PATH, &certificates::Request::Status).await?;
+    if reply.status == http::StatusCode::FORBIDDEN {
+        return Ok(Vec::new());
+    }
+    ensure!(reply.status.is_success(), "{}: {}", reply.status, reply.message());
+    let report: certificates::Report = serde_json::from_slice(&reply.body)?;
+    Ok(report.certificates.into_iter().filter(|certificate| certificate.problem.is_some()).collect())
 }
 
 async fn query_master(
@@ -390,31 +398,4 @@ async fn query_master(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::bootstrap::multi_host::{self, NewCluster, SetupOptions};
-    use crate::networking::Networking;
-
-    /// A listener that never accepts looks like a host that is powered off: nothing ever comes back.
-    #[tokio::test(start_paused = true)]
-    async fn silent_masters_mean_no_quorum_within_three_seconds() -> Result<()> {
-        let dir = tempfile::tempdir()?;
-        let new_cluster = Some(NewCluster {
-            masters: vec!["a=10.0.0.1".parse().expect("NAME=ADDRESS")],
-            networking: Networking::default(),
-        });
-        let options =
-            SetupOptions { name: "a".to_owned(), dir: dir.path().to_owned(), address: None, new_cluster };
-        multi_host::prepare(&options, time::OffsetDateTime::now_utc())?;
-        let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
-        let url = format!("https://{}", silent.local_addr()?);
-        let urls = ["a", "b", "c"].map(|name| (name.to_owned(), url.clone())).to_vec();
-        let masters = Masters { urls, ..Masters::load(dir.path())? };
-
-        let started = Instant::now();
-        let report = collect(Some(&ClusterDir::new(dir.path())?), &masters).await?;
-        assert!(started.elapsed() < Duration::from_secs(3));
-        assert_eq!(verdict::judge(&report).0, verdict::Verdict::NoQuorum, "{report:?}");
-        Ok(())
-    }
-}
+mod tests;

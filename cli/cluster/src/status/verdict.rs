@@ -197,8 +197,14 @@ fn recovery_key_warning(member: &MasterReport) -> Option<String> {
     })
 }
 
-/// Names the certificate of a master that expires first, among those with a problem.
+/// Names the certificate of a master that expires first, among those with a problem, or says that none was checked.
 fn certificate_warning(member: &MasterReport) -> Option<String> {
+    let name = &member.name;
+    if let Some(error) = &member.certificates_error {
+        return Some(format!(
+            "cannot check the certificates of {name}: {error}; if its disk responds, run `xebec certs check` on it"
+        ));
+    }
     let first = member.certificates.iter().min_by_key(|certificate| certificate.expires)?;
     let until = first.expires.map(|end| format!(", valid until {}", end.strftime("%F"))).unwrap_or_default();
     let others = match member.certificates.len() - 1 {
@@ -206,7 +212,7 @@ fn certificate_warning(member: &MasterReport) -> Option<String> {
         count => format!("; `xebec certs check` lists {count} more"),
     };
     let (path, problem) = (first.path.display(), first.problem.as_ref()?);
-    Some(format!("certificate {path} of {}{until}: {problem}{others}", member.name))
+    Some(format!("certificate {path} of {name}{until}: {problem}{others}"))
 }
 
 /// Reports a fixed election timeout that is too short. Any other follows the latency by itself.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::binary::binary;
-use e2e::host::{ip, pause};
+use e2e::host::{ip, pause, signal};
 use e2e::registry::Registry;
 use e2e::{
     Cluster, Kubectl, Output, Scenario, eventually, is_acceptance, note, p50_and_max, rounds, scaled_timeout,
@@ -383,6 +383,7 @@ fn sole_master_changes() -> Result<()> {
         kubectl.ok(&["get", "configmap", "kept"])
     })?;
     host.run("xebec certs check")?.ok()?;
+    ensure!(!host.run("xebec status")?.out.contains("certificate"), "valid certificates cause a warning");
     // The next CA is the operator's too, from another root. A copy of the kubeconfig keeps working.
     fs::copy(host.path("lib/admin.kubeconfig"), host.path("earlier"))?;
     write_own_ca(&host.path("next"), "second")?;
@@ -390,11 +391,7 @@ fn sole_master_changes() -> Result<()> {
     Kubectl::new("1.36", &host.path("earlier"))?.ok(&["get", "configmap", "kept"])?;
     host.run("xebec certs rotate --finish")?.ok()?;
     ensure!(fs::read(host.path("lib/cluster/ca.key"))? == fs::read(host.path("next/ca.key"))?);
-    fs::copy(host.path("lib/master/peer.crt"), host.path("lib/master/etcd.crt"))?;
-    let check = host.run("xebec certs check")?;
-    ensure!(check.code == 1 && check.out.contains("not signed by its CA"), "{check:?}");
-    let status = host.run("xebec status")?;
-    ensure!(status.out.contains("etcd.crt of a") && status.out.contains("certs rotate"), "{status:?}");
+    damaged_certificate_is_reported(&host)?;
 
     host.kill()?;
     ensure!(
@@ -413,6 +410,30 @@ fn sole_master_changes() -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Damages a certificate, which `xebec status` must report even if the master is slow or the file cannot be read.
+fn damaged_certificate_is_reported(host: &Machine) -> Result<()> {
+    let (certificate, saved) = (host.path("lib/master/etcd.crt"), host.path("saved.crt"));
+    fs::copy(host.path("lib/master/peer.crt"), &certificate)?;
+    let check = host.run("xebec certs check")?;
+    ensure!(check.code == 1 && check.out.contains("not signed by its CA"), "{check:?}");
+
+    let master = host.master.as_ref().context("the master is not running")?.0.id();
+    pause(master)?;
+    let command = host.shell("xebec status").stdout(Stdio::piped()).spawn()?;
+    std::thread::sleep(Duration::from_millis(1200));
+    signal(master, "CONT")?;
+    let status = Output::from(command.wait_with_output()?);
+    ensure!(status.out.contains("etcd.crt of a") && status.out.contains("certs rotate"), "{status:?}");
+
+    // Opening a FIFO that has no writer blocks, like a read from a disk that hangs.
+    fs::rename(&certificate, &saved)?;
+    ensure!(Command::new("mkfifo").arg(&certificate).status()?.success());
+    let status = host.run("xebec status")?;
+    ensure!(status.out.contains("cannot check the certificates of a: no response in time"), "{status:?}");
+    ensure!(!status.out.contains("could not be listed"), "{status:?}");
+    Ok(fs::rename(&saved, &certificate)?)
 }
 
 fn local_cluster_has_a_virtual_ip() -> Result<()> {
