@@ -9,9 +9,11 @@ use client::kube::ResourceExt;
 use client::{Change, Informer, ObjectKey};
 use tokio::time::Instant;
 
+use crate::devices::filter::may_need_devices;
 use crate::pod_info::PodInfo;
 use crate::snapshot::{
-    ClusterView, NodeView, VolumeView, is_finished, is_waiting, node_name, nominated_node,
+    ClusterView, NodeView, VolumeView, depends_on_other_pods, is_finished, is_waiting, node_name,
+    nominated_node,
 };
 
 /// The nodes, shared with snapshots and copied on write.
@@ -50,7 +52,7 @@ impl Nodes {
 /// The scheduler's view of the cluster. Applying an event twice has no further effect.
 #[derive(Default)]
 pub(crate) struct SchedulerCache {
-    /// The cache whose JSON stands in for bound pods.
+    /// The cache whose JSON stands in for the pods. The store's quota admits more pods than would fit in memory decoded.
     pub(crate) informer: Option<Informer<Pod>>,
     nodes: Nodes,
     namespaces: Arc<BTreeMap<String, Arc<Namespace>>>,
@@ -69,9 +71,12 @@ pub(crate) struct Attempts {
     pub(crate) since: Instant,
 }
 
+/// A pod, and what is needed to requeue it without decoding it.
 #[derive(Debug)]
-struct CachedPod {
-    pod: Arc<PodInfo>,
+pub(crate) struct CachedPod {
+    pub(crate) pod: Arc<PodInfo>,
+    pub(crate) depends_on_other_pods: bool,
+    pub(crate) may_need_devices: bool,
     assumed: Option<Assumed>,
 }
 
@@ -90,18 +95,23 @@ impl SchedulerCache {
         let Some(key) = change.latest().map(|pod| ObjectKey::of(pod.as_ref())) else { return };
         let old = self.pods.remove(&key);
         if let Some(old) = &old {
-            old.leave(&mut self.nodes);
+            old.leave(&old.pod, &mut self.nodes);
         }
         let attempts = self.tried.remove(&key);
         let Some(pod) = change.new.clone().filter(|pod| !is_finished(pod)) else { return };
         let whole = match &self.informer {
-            Some(informer) if node_name(&pod).is_some() => informer.lazy(&pod),
-            _ => pod.clone().into(),
+            Some(informer) => informer.lazy(&pod),
+            None => pod.clone().into(),
         };
-        let mut known = CachedPod { pod: PodInfo::new(&pod, whole), assumed: None };
+        let mut known = CachedPod {
+            pod: PodInfo::new(&pod, whole),
+            depends_on_other_pods: depends_on_other_pods(&pod),
+            may_need_devices: may_need_devices(&pod),
+            assumed: None,
+        };
         if is_waiting(&pod) {
             // Assumptions about an earlier pod with the same name do not carry over.
-            if let Some(old) = old.filter(|old| old.pod.metadata.uid == known.pod.metadata.uid) {
+            if let Some(old) = old.filter(|old| old.pod.metadata.uid == pod.metadata.uid) {
                 known.assumed = old.assumed;
                 if let Some(attempts) = attempts {
                     self.tried.insert(key.clone(), attempts);
@@ -110,7 +120,7 @@ impl SchedulerCache {
         } else if node_name(&pod).is_none() {
             return;
         }
-        known.join_as(&pod, &mut self.nodes);
+        known.join(&pod, &mut self.nodes);
         self.pods.insert(key, known);
     }
 
@@ -128,7 +138,8 @@ impl SchedulerCache {
         let waiting = self.nodes.unknown.range((name.clone(), ObjectKey::default())..);
         for entry in waiting.take_while(|(node, _)| *node == name).cloned().collect::<Vec<_>>() {
             self.nodes.unknown.remove(&entry);
-            self.pods[&entry.1].join(&mut self.nodes);
+            let known = &self.pods[&entry.1];
+            known.join(&known.pod.whole.load(), &mut self.nodes);
         }
     }
 
@@ -145,21 +156,26 @@ impl SchedulerCache {
     /// Sets or clears the assumed placement of a pending pod.
     pub(crate) fn assume(&mut self, pod: &Pod, assumed: Option<Assumed>) {
         let Some(known) = self.pods.get_mut(&ObjectKey::of(pod)) else { return };
-        if is_waiting(&known.pod) && known.pod.metadata.uid == pod.metadata.uid {
-            known.leave(&mut self.nodes);
+        let latest = known.pod.whole.load();
+        if is_waiting(&latest) && latest.metadata.uid == pod.metadata.uid {
+            known.leave(&latest, &mut self.nodes);
             if matches!(assumed, Some(Assumed::Bound(_))) {
                 self.tried.remove(&ObjectKey::of(pod));
                 self.parked.remove(&ObjectKey::of(pod));
             }
             known.assumed = assumed;
-            known.join(&mut self.nodes);
+            known.join(&latest, &mut self.nodes);
         }
     }
 
     /// Starts a scheduling attempt: returns the pod and a snapshot of the cluster, and keeps the pod for
     /// [`SchedulerCache::unpark`]. Returns `None` if the pod is not pending.
     pub(crate) fn attempt(&mut self, key: &ObjectKey) -> Option<(Arc<Pod>, ClusterView)> {
-        let known = self.pods.get(key).filter(|known| is_waiting(&known.pod))?;
+        let known = self.pods.get(key)?;
+        let pod = known.pod.whole.load();
+        if !is_waiting(&pod) {
+            return None;
+        }
         let reserved = match &known.assumed {
             Some(Assumed::Bound(_)) => return None,
             Some(Assumed::Reserved(node)) => Some(node),
@@ -168,13 +184,13 @@ impl SchedulerCache {
         let mut view = self.view();
         // The pod's own reservation must not count against it.
         if let Some(node) = reserved.and_then(|name| Arc::make_mut(&mut view.nodes).get_mut(name)) {
-            Arc::make_mut(node).remove(&known.pod);
+            Arc::make_mut(node).remove(&pod);
         }
         let attempts =
             self.tried.entry(key.clone()).or_insert_with(|| Attempts { count: 0, since: Instant::now() });
         attempts.count = attempts.count.saturating_add(1);
         self.parked.insert(key.clone());
-        Some((known.pod.whole.load(), view))
+        Some((pod, view))
     }
 
     /// Returns a pod's attempts, which are forgotten once it is assumed to be bound.
@@ -184,16 +200,16 @@ impl SchedulerCache {
 
     /// Returns the pending pods that have had an attempt and that `may_fit_now` selects, which the caller must requeue.
     /// Each is returned once per attempt. Otherwise deleting many pending pods would cost the square of their number.
-    pub(crate) fn unpark(&mut self, may_fit_now: fn(&Pod) -> bool) -> Vec<Arc<Pod>> {
+    pub(crate) fn unpark(&mut self, may_fit_now: fn(&CachedPod) -> bool) -> Vec<Arc<PodInfo>> {
         let mut selected = Vec::new();
         self.parked.retain(|key| {
             if !self.tried.contains_key(key) {
                 return false;
             }
             let Some(known) = self.pods.get(key) else { return false };
-            let is_selected = may_fit_now(&known.pod.whole);
+            let is_selected = may_fit_now(known);
             if is_selected {
-                selected.push(known.pod.whole.load());
+                selected.push(known.pod.clone());
             }
             !is_selected
         });
@@ -226,12 +242,8 @@ impl CachedPod {
         self.placed_on(pod).or_else(|| nominated_node(pod))
     }
 
-    fn join(&self, nodes: &mut Nodes) {
-        self.join_as(&self.pod.whole.load(), nodes);
-    }
-
     /// Adds the pod to its node. `pod` is its decoded form, which the node does not keep once it is bound.
-    fn join_as(&self, pod: &Arc<Pod>, nodes: &mut Nodes) {
+    fn join(&self, pod: &Arc<Pod>, nodes: &mut Nodes) {
         let Some(name) = self.node(pod) else { return };
         let add = |node: &mut NodeView| match self.placed_on(pod) {
             Some(_) => node.place_as(self.pod.clone(), pod.clone()),
@@ -242,9 +254,9 @@ impl CachedPod {
         }
     }
 
-    fn leave(&self, nodes: &mut Nodes) {
-        if let Some(name) = self.node(&self.pod)
-            && !nodes.change(name, |node| node.remove(&self.pod))
+    fn leave(&self, pod: &Pod, nodes: &mut Nodes) {
+        if let Some(name) = self.node(pod)
+            && !nodes.change(name, |node| node.remove(pod))
         {
             nodes.unknown.remove(&(name.to_owned(), self.pod.key.clone()));
         }

@@ -8,14 +8,12 @@ use client::informer::{DynamicInformer, Kind};
 use client::k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, Pod};
 use client::kube::ResourceExt;
 use client::pod_resources::effective_requests;
-use client::volume_claims::claim_names;
 use client::{Change, Informer, Informers, ObjectKey, Workqueue};
 use component_base::Backoff;
 use parking_lot::Mutex;
 
-use crate::cache::SchedulerCache;
-use crate::devices::filter::may_need_devices;
-use crate::snapshot::{depends_on_other_pods, is_finished, is_waiting, node_name, priority};
+use crate::cache::{CachedPod, SchedulerCache};
+use crate::snapshot::{is_finished, is_waiting, node_name, priority};
 
 /// Delay before unschedulable pods are retried after a cluster change, which coalesces bursts of events.
 const REQUEUE_DELAY: Duration = Duration::from_millis(100);
@@ -108,7 +106,7 @@ impl LeaderState {
         match affected(change) {
             Requeue::Itself => change.new.iter().for_each(|pod| self.queue.add(Queued::of(pod))),
             Requeue::AllWaiting => self.retry(|_| true),
-            Requeue::DependentPods => self.retry(depends_on_other_pods),
+            Requeue::DependentPods => self.retry(|cached| cached.depends_on_other_pods),
             Requeue::None => {}
         }
     }
@@ -130,12 +128,12 @@ impl LeaderState {
 
     /// Handles a change to a claim, or to an object that limits where claims can be used.
     pub(crate) fn storage_changed<K>(&mut self, _: &Change<K>) {
-        self.retry(|pod| !claim_names(pod).is_empty());
+        self.retry(|cached| cached.pod.has_claims);
     }
 
     /// Handles a change to an object of `resource.k8s.io`.
     pub(crate) fn devices_changed<K>(&mut self, _: &Change<K>) {
-        self.retry(may_need_devices);
+        self.retry(|cached| cached.may_need_devices);
     }
 
     pub(crate) fn volume_changed(&mut self, change: &Change<PersistentVolume>) {
@@ -154,9 +152,9 @@ impl LeaderState {
     }
 
     /// Requeues the unschedulable pods selected by `may_fit_now`. All other pending pods are already queued.
-    fn retry(&mut self, may_fit_now: fn(&Pod) -> bool) {
+    fn retry(&mut self, may_fit_now: fn(&CachedPod) -> bool) {
         for pod in self.cluster.unpark(may_fit_now) {
-            self.queue.add_after(Queued::of(&pod), REQUEUE_DELAY);
+            self.queue.add_after(Queued { key: pod.key.clone(), priority: pod.priority }, REQUEUE_DELAY);
         }
     }
 }
@@ -203,6 +201,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::snapshot::depends_on_other_pods;
 
     fn pod(node: &str, app: &str, phase: &str) -> Arc<Pod> {
         let pod = json!({

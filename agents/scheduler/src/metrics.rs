@@ -1,18 +1,17 @@
 //! The scheduler's metrics. The upstream counterpart is `pkg/scheduler/metrics`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use client::informer::{Index, IndexValue};
+use client::informer::{Index, IndexValue, Informer};
 use client::k8s_openapi::api::core::v1::Pod;
 use client::metrics::{Counter, Gauge, Histogram, Metric, exponential_buckets};
 
 use crate::cache::Attempts;
 use crate::snapshot::{NAME, is_waiting, node_name};
 
-/// The pods that [`count_pending`] counts.
+/// The pods that [`count_pending`] counts, by their queue.
 pub(crate) const PENDING_PODS: Index<Pod> =
-    Index { name: "pending", values: |pod| IndexValue::match_if(queue_of(pod).is_some()) };
+    Index { name: "pending", values: |pod| queue_of(pod).map(IndexValue::of).into_iter().collect() };
 
 static ATTEMPTS: Metric<Counter, 2> = Metric::new(
     "scheduler_schedule_attempts",
@@ -57,10 +56,10 @@ pub(crate) fn record_scheduled(attempts: Attempts) {
     POD_DURATION.with([count.as_str()]).observe(attempts.since.elapsed().as_secs_f64());
 }
 
-/// Counts the pending pods among `pods`. A pod in backoff counts as unschedulable.
-pub(crate) fn count_pending(pods: &[Arc<Pod>]) {
+/// Counts the pending pods without decoding them. Only the leader reports any. A pod in backoff counts as unschedulable.
+pub(crate) fn count_pending(pods: &Informer<Pod>, is_leading: bool) {
     for queue in ["active", "backoff", "gated", "unschedulable"] {
-        let count = pods.iter().filter(|pod| queue_of(pod) == Some(queue)).count();
+        let count = if is_leading { pods.find_keys(&PENDING_PODS, IndexValue::of(queue)).len() } else { 0 };
         PENDING.with([queue]).set(count as f64);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::informer::{IndexValue, Kind};
+use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::{Namespace, Node, ObjectReference, PersistentVolumeClaim, Pod};
 use client::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use client::kube::api::{Api, DeleteParams, Patch, PatchParams};
@@ -94,11 +94,7 @@ pub async fn run(config: SchedulerConfig) {
     pods.add_index(&metrics::PENDING_PODS);
     let _scrape_hook = client::metrics::before_scrape(move || {
         let is_leading = lease.borrow().is_some();
-        metrics::count_pending(&if is_leading {
-            pods.find(&metrics::PENDING_PODS, None, &[IndexValue::MATCH])
-        } else {
-            Vec::new()
-        });
+        metrics::count_pending(&pods, is_leading);
     });
     let (queues, client) = (config.queues, config.client);
     while_held(config.lease, move |held| lead(caches.clone(), queues.clone(), client(held), held)).await;
@@ -166,7 +162,7 @@ async fn lead(caches: Caches, queues: QueueGroup, client: Client, held: HeldLeas
         }
         let taken = queue.take().await;
         let key = &taken.key().key;
-        let pod = scheduler.caches.pods.get(key).map(|pod| reference(&pod));
+        let pod = scheduler.caches.pods.peek(key).map(|pod| reference(&pod));
         let guarded =
             quarantine::guard(NAME, key, pod, &recorder, Box::pin(scheduler.schedule_one(taken.key())));
         let outcome = catch_panic(guarded).await;

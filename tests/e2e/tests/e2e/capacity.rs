@@ -84,9 +84,10 @@ fn fill_and_empty(mebibytes: u64, filler: &Filler) -> Result<()> {
     let mut masters = start(mebibytes, &[])?;
     step(&mut masters, "fill", |masters| fill(masters, filler))?;
     step(&mut masters, "list", |masters| {
-        read(masters, filler.collection)?;
-        read(masters, &format!("{}?labelSelector=app%21%3Dother", filler.collection))
+        read(masters, 0, filler.collection)?;
+        read(masters, 0, &format!("{}?labelSelector=app%21%3Dother", filler.collection))
     })?;
+    step(&mut masters, "scrape", |masters| (0..3).try_for_each(|host| read(masters, host, "/metrics")))?;
     step(&mut masters, "back up", |masters| {
         let (file, dir) = (masters.path("backup"), masters.path(masters.name(0)));
         masters.run(0, &["snapshot", "save", &file, "--dir", &dir])?.ok().map(drop)
@@ -198,8 +199,27 @@ fn space(masters: &Masters, host: usize) -> Result<Value> {
     Ok(masters.api(host)?.get("/xebec/v1/status")?["pressure"]["space"].take())
 }
 
-/// Creates objects through all masters at once until each refuses.
+/// Creates objects until the store reports that it is full.
 fn fill(masters: &Masters, filler: &Filler) -> Result<()> {
+    let mut created = create_until_refused(masters, filler)?;
+    loop {
+        let space = space(masters, 0)?;
+        if space["full"] == true {
+            note(format!(
+                "{created} objects count as {} of {} bytes",
+                space["usedBytes"], space["quotaBytes"]
+            ));
+            return Ok(());
+        }
+        // A nearly full store deletes Events early, which can free space after the last refusal.
+        let more = create_until_refused(masters, filler)?;
+        ensure!(more > 0, "the store refuses objects, but does not report that it is full: {space}");
+        created += more;
+    }
+}
+
+/// Creates objects through all masters at once until each refuses, and returns their number.
+fn create_until_refused(masters: &Masters, filler: &Filler) -> Result<u64> {
     let created = &AtomicU64::new(0);
     let writers = if filler.object.to_string().len() < 1000 { 48 } else { 6 };
     let apis = (0..writers).map(|writer| masters.api(writer % 3)).collect::<Result<Vec<_>>>()?;
@@ -218,14 +238,11 @@ fn fill(masters: &Masters, filler: &Filler) -> Result<()> {
         }
     });
     block_on(futures::future::try_join_all(writers))?;
-    let space = space(masters, 0)?;
-    ensure!(space["full"] == true, "{space}");
-    note(format!("{created:?} objects count as {} of {} bytes", space["usedBytes"], space["quotaBytes"]));
-    Ok(())
+    Ok(created.load(Ordering::Relaxed))
 }
 
-fn read(masters: &Masters, path: &str) -> Result<()> {
-    let api = masters.api(0)?;
+fn read(masters: &Masters, host: usize, path: &str) -> Result<()> {
+    let api = masters.api(host)?;
     let reply = block_on(async { api.connect()?.request(Method::GET, path, None, WAIT).await })?;
     ensure!(reply.status.is_success(), "{}", reply.text());
     Ok(())
