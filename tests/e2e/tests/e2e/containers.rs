@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns a command that runs `before`, then waits for SIGTERM, runs `on_term` and exits.
 fn run_until_sigterm(before: &str, on_term: &str) -> Value {
-    json!(["sh", "-c", format!("{before}; trap '{on_term}; exit 0' TERM; while :; do sleep 0.1; done")])
+    json!(["sh", "-c", format!("{before}; trap '{on_term}; exit 0' TERM; sleep 3600 & wait")])
 }
 
 fn wait_for_phase(kubectl: &Kubectl, name: &str, phase: &str) -> Result<()> {
@@ -72,7 +72,8 @@ fn deleted_pod_terminates() -> Result<()> {
         "terminationGracePeriodSeconds": 60,
         "containers": [{
             "name": "c", "image": image, "command": run_until_sigterm("touch /tmp/ready", "true"),
-            "readinessProbe": {"exec": {"command": ["test", "-e", "/tmp/ready"]}, "periodSeconds": 1, "failureThreshold": 1},
+            // Only the missing file may fail the probe. In an emulated guest, an exec can exceed the default of 1 s.
+            "readinessProbe": {"exec": {"command": ["test", "-e", "/tmp/ready"]}, "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 1},
             "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", "until [ -e /tmp/end ]; do sleep 0.1; done"]}}},
         }],
     });
