@@ -177,6 +177,8 @@ def upstream_parts():
         mv "$TARGET/conformance" "$TARGET/acceptance/e2e-{name}"
         exit 1
     """ for name, labels in E2E_SHARES.items()}
+    # This target calls make again, which does not inherit --assume-old and would build a binary that nothing uses.
+    guest = f"{MAKE} e2e-guest MAKE='make --assume-old=build'"
     return [
         Part("api-diff", f"{MAKE} api-diff SEED=", "api-diff go/kubernetes", needs=""),
         Part("cel-diff", f"{MAKE} cel-diff SEED=", "testdata/cel-oracle go/kubernetes", needs="", lines=20),
@@ -186,7 +188,7 @@ def upstream_parts():
         Part("conformance", f"{MAKE} conformance", suite, build=build),
         Part("snapshots", f"LABELS='{snapshots}' {MAKE} conformance FOCUS=csi-hostpath", suite, build=build),
         Part("e2e", shares, wider_suite, lines=20, build=build),
-        Part("e2e-guest", {name: f"{MAKE} e2e-guest FOCUS='{focus}'" for name, focus in GUEST_SAMPLE.items()},
+        Part("e2e-guest", {name: f"{guest} FOCUS='{focus}'" for name, focus in GUEST_SAMPLE.items()},
              f"{wider_suite} scripts/*guest", needs="root qemu-system-x86_64", lines=20, build=build),
     ]
 
