@@ -106,7 +106,10 @@ impl Location {
             };
             let mut names = listed.await.with_context(|| format!("failed to list {self}"))?;
             names.retain(|name| {
-                [".snapshot", ".xebec", ".db"].iter().any(|extension| name.ends_with(extension))
+                // The directory `.xebec` has no extension.
+                let extension =
+                    std::path::Path::new(name).extension().and_then(|extension| extension.to_str());
+                matches!(extension, Some("snapshot" | "xebec" | "db"))
             });
             names.sort();
             Ok(names)

@@ -18,6 +18,7 @@ use serde_json::json;
 use store::recovery::{self, Survivor};
 
 use crate::output::format::{OutputArgs, Structured};
+use crate::output::table;
 
 /// Recover a cluster that has permanently lost quorum.
 ///
@@ -145,13 +146,7 @@ fn write_table(out: &mut impl Write, survivors: &[Survivor]) -> Result<()> {
         ]
     });
     let rows: Vec<[String; 7]> = std::iter::once(head.map(str::to_owned)).chain(rows).collect();
-    for row in &rows {
-        let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-        let cells =
-            row.iter().enumerate().map(|(column, cell)| format!("{cell:<width$}", width = width(column)));
-        writeln!(out, "{}", cells.collect::<Vec<_>>().join("  ").trim_end())?;
-    }
-    Ok(())
+    Ok(writeln!(out, "{}", table::lines(&rows).join("\n"))?)
 }
 
 #[cfg(test)]
