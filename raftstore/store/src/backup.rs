@@ -247,6 +247,17 @@ impl Backup {
         self.0.kvs.retain(keep);
     }
 
+    /// Copies `key`, which must have no lease, from `state` unless this backup has it at a later revision.
+    pub fn copy_if_newer(&mut self, state: &State, key: &str) {
+        let Some(theirs) = state.0.view().get(key.as_bytes()).map(Arc::unwrap_or_clone) else { return };
+        self.advance_to(theirs.mod_revision);
+        match self.0.kvs.binary_search_by(|kv| kv.key.cmp(&theirs.key)) {
+            Ok(index) if self.0.kvs[index].mod_revision > theirs.mod_revision => {}
+            Ok(index) => self.0.kvs[index] = theirs,
+            Err(index) => self.0.kvs.insert(index, theirs),
+        }
+    }
+
     /// Returns a backup of the same revision and leases with other keys, and without settings such as users.
     pub fn with_key_values(self, mut kvs: Vec<KeyValue>) -> Backup {
         kvs.sort_unstable_by(|a, b| a.key.cmp(&b.key));

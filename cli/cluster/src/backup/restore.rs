@@ -10,11 +10,13 @@ use anyhow::{Context, Result, ensure};
 use apimachinery::GroupResource;
 use component_base::env;
 use futures::future::LocalBoxFuture;
+use registry::encryption::{Keyring, POLICY_KEY};
 use registry::keys;
 use store::Revision;
 use store::backup::{Backup, REVISION_BUMP, State};
 
 use crate::backup::cluster_keys::{ClusterKeys, is_cluster_dir, pki_of};
+use crate::backup::recovery_key::{self, Recipient};
 use crate::backup::source::data_dirs;
 use crate::bootstrap::local_cluster::{Cluster, ClusterDir};
 use crate::bootstrap::multi_host::{self, SharedConfig};
@@ -59,6 +61,24 @@ fn infer_name(dir: &Path) -> Result<String> {
     })
 }
 
+/// Names the keys that will open the restored cluster's backups. A replacement may have been lost with the old data.
+fn describe_keys(backup: &Backup, keyring: &Keyring, pki: &Path) -> Result<String> {
+    let stored = |key: &str| backup.key_values().iter().find(|kv| kv.key == key).map(|kv| &kv.value[..]);
+    let recipient = Recipient::current(stored(recovery_key::STORE_KEY), pki);
+    let policy = keyring.policy(stored(POLICY_KEY))?;
+    let plaintext = if policy.enabled {
+        ""
+    } else {
+        "Secrets will be stored unencrypted; see `xebec secrets-encrypt enable`\n"
+    };
+    Ok(format!(
+        "{plaintext}new backups will open with recovery key {} and with root key {}; if one is lost or has leaked, run \
+         `xebec snapshot new-recovery-key` or `xebec secrets-encrypt rotate-keys --root`\n",
+        recipient.map_or("<none>".to_owned(), |recipient| recipient.id()),
+        policy.key.root
+    ))
+}
+
 /// Replaces the data of the stopped masters in `dir`, and returns the revision at which the cluster starts and any
 /// lines for the operator.
 pub(crate) async fn install(
@@ -75,18 +95,26 @@ pub(crate) async fn install(
     if !is_local {
         backup.advance_to(Revision(record::read(dir)?.latest_start()));
     }
-    let existing = data_dirs(dir)?;
+    let (existing, pki) = (data_dirs(dir)?, pki_of(dir)?);
+    let keyring = encryption_keys::load(&pki)?;
     for (_, data_dir) in &existing {
         // An unreadable directory may be the reason for the restore.
-        if let Ok(state) = State::from_data_dir(data_dir).await {
-            backup.advance_to(state.revision());
+        let Ok(state) = State::from_data_dir(data_dir).await else { continue };
+        backup.advance_to(state.revision());
+        // The backup's recovery key or root key may since have been replaced because it was lost or had leaked.
+        backup.copy_if_newer(&state, recovery_key::STORE_KEY);
+        // If the newer root key is itself lost, keeping it active would make every write of a Secret fail.
+        let policy = keyring.policy(state.snapshot().get(POLICY_KEY).as_deref());
+        if policy.is_ok_and(|policy| keyring.root(policy.key.root).is_ok()) {
+            backup.copy_if_newer(&state, POLICY_KEY);
         }
     }
+    let keys = describe_keys(&backup, &keyring, &pki)?;
     let state = backup
         .restore(bump.unwrap_or_else(|| revision_bump(backup.revision(), SystemTime::from(env::now()))))?;
     if is_local {
         restore_local_cluster(&state, dir).await?;
-        return Ok((state.revision(), String::new()));
+        return Ok((state.revision(), keys));
     }
     let owner = existing.into_iter().next().map(|(owner, _)| owner);
     if let Some((owner, name)) = owner.as_deref().zip(name) {
@@ -95,7 +123,7 @@ pub(crate) async fn install(
     let name = owner.or(name.map(str::to_owned)).map_or_else(|| infer_name(dir), Ok)?;
     let summary = restore_standalone_master(&state, dir, &name, lost).await?;
     record_owner(dir, &name)?;
-    Ok((state.revision(), summary + "\n"))
+    Ok((state.revision(), format!("{summary}\n{keys}")))
 }
 
 /// Records whose data the directory now holds, so that no other master starts on it.

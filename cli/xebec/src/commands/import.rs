@@ -40,6 +40,7 @@ pub(crate) async fn run(import: &Import) -> Result<()> {
     let mut value = migration_report::to_value(&converted);
     value["networking"] = json!(networking);
     value["startRevision"] = json!(start.0);
+    value["summary"] = json!(summary.trim_end());
     value["recoveryKey"] = json!(recovery_key.as_ref().map(RecoveryKey::to_value));
     let Networking { service_cidr, pod_cidr, cluster_domain, .. } = networking;
     let text = format!(

@@ -1,6 +1,7 @@
 //! Snapshots: interoperability with etcd, periodic backups, point-in-time restore, the age format, and the disk formats.
 
 mod disk_formats;
+mod replaced_keys;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "backups::point_in_time_restore", run: point_in_time_restore },
     Scenario { name: "backups::control_plane_restore", run: control_plane_restore },
     Scenario { name: "backups::opened_with_age", run: opened_with_age },
+    Scenario { name: "backups::replaced_keys_stay_replaced", run: replaced_keys::stay_replaced },
     Scenario { name: "backups::store_of_release_0_3_0", run: disk_formats::store },
     Scenario { name: "backups::cluster_of_release_0_3_0", run: disk_formats::cluster },
     Scenario { name: "backups::obsolete_formats", run: disk_formats::obsolete },

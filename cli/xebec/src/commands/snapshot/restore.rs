@@ -7,8 +7,8 @@ use clap::Args;
 use cluster::backup::backup_file::{BackupFile, Contents, ReadOptions};
 use cluster::backup::cluster_keys::pki_of;
 use cluster::backup::location::Location;
-use cluster::backup::rehearsal;
 use cluster::backup::restore::{Options, restore_cluster};
+use cluster::backup::{recovery_key, rehearsal};
 use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::flags::backup::RecoveryKeyArgs;
 use ctl::cluster_dirs;
@@ -75,7 +75,11 @@ async fn read_at(file: &Location, history: Option<State>, at: PointInTime) -> Re
         PointInTime::Time(time) => state.revision_at(time.into())?,
     };
     let backup = state.at_revision(revision).await;
-    Ok((revision, backup.with_context(|| format!("{file} does not contain revision {revision}"))?))
+    let mut backup = backup.with_context(|| format!("{file} does not contain revision {revision}"))?;
+    // The recovery key and the root key of that time may be lost or have leaked.
+    backup.copy_if_newer(&state, recovery_key::STORE_KEY);
+    backup.copy_if_newer(&state, registry::encryption::POLICY_KEY);
+    Ok((revision, backup))
 }
 
 impl Restore {
