@@ -37,6 +37,11 @@ impl Server {
         matches!(self.address, Address::Master(_))
     }
 
+    /// Returns when its process started, if its release reports that.
+    pub fn started(&self) -> Option<jiff::Timestamp> {
+        self.state.as_ref().map(|state| state.started)
+    }
+
     /// Returns whether this is the worker of `master`. One that cannot tell is assumed to be, if it has the same name.
     fn is_part_of(&self, master: &Server) -> bool {
         let is_colocated = self.state.as_ref().is_none_or(|state| state.is_colocated);
@@ -72,6 +77,22 @@ pub struct Plan {
     pub action: Action,
     /// The groups of servers that restart together, in order. No group has more than one master.
     pub steps: Vec<Vec<Server>>,
+}
+
+impl Plan {
+    /// Returns whether `server` starts the first step for masters, or the first step for workers.
+    pub fn is_canary(&self, server: &Server) -> bool {
+        let first = self.steps.iter().find(|step| step[0].is_master() == server.is_master());
+        first.is_some_and(|step| step[0].name == server.name)
+    }
+
+    /// Returns whether a step restarts `server`.
+    pub fn restarts(&self, server: &Server) -> bool {
+        self.steps
+            .iter()
+            .flatten()
+            .any(|due| due.name == server.name && due.is_master() == server.is_master())
+    }
 }
 
 /// Plans the restart of each server that does not run its installed binary. `holder` names the master with the leader

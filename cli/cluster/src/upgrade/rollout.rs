@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use component_base::env;
-use futures::future::{LocalBoxFuture, try_join_all};
+use futures::future::LocalBoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{Method, StatusCode};
 use jiff::Timestamp;
@@ -21,6 +21,10 @@ use crate::upgrade::protocol::{Action, Installed, PATH, Request, State};
 const POLL: Duration = Duration::from_millis(500);
 /// The time for which a restarted master must keep running before the next server restarts.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// The further time for which the first master and the first worker must keep running.
+const CANARY_TIME: Duration = Duration::from_secs(15);
+/// The number of servers that every later step checks again: the masters, and the workers that restarted first.
+pub const WATCHED_MAX: usize = 32;
 /// The time to wait for a healthy cluster at the start, since an interrupted run may have left a server restarting.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval at which a long wait reports its reason.
@@ -39,7 +43,7 @@ pub struct Rollout<'a> {
     pub skipped_nodes: &'a [String],
     /// Whether it is enough that all masters are ready, even if the cluster is not healthy.
     pub allow_degraded: bool,
-    /// The time allowed for one step.
+    /// The time allowed for the restarts of one step, and again for the cluster to become healthy.
     pub timeout: Duration,
     /// Receives the reason for a long wait.
     pub report_wait: &'a dyn Fn(&str),
@@ -58,32 +62,51 @@ impl Rollout<'_> {
         }))
     }
 
-    /// Waits until the next step may start. A master may have failed during the confirmation or the backup.
-    pub async fn wait_until_healthy(&self) -> Result<()> {
-        self.retry(Instant::now() + self.timeout, async || self.check_health().await.map(drop)).await
+    /// Waits until the cluster is healthy. Fails if one of the `watched` servers no longer has the process that its state
+    /// describes. Health does not show that: a supervisor restarts a master, and a Node stays Ready without its worker.
+    pub async fn wait_until_healthy(&self, watched: &[Server]) -> Result<()> {
+        let deadline = Instant::now() + self.timeout;
+        self.retry(deadline, async || self.check_health().await).await?;
+        for server in watched {
+            let now = self.retry(deadline, async || self.send(server, &Action::Describe).await).await?;
+            ensure!(
+                now.map(|now| now.started) == server.started(),
+                "{server} started, but did not keep running"
+            );
+        }
+        Ok(())
     }
 
-    /// Restarts the servers of one step of `plan`, and waits until they work and the cluster is healthy.
-    pub fn run_step<'a>(&'a self, plan: &'a Plan, step: &'a [Server]) -> LocalBoxFuture<'a, Result<()>> {
+    /// Restarts the servers of one step of `plan`, and adds their new processes to `watched`. Waits until they work and the
+    /// cluster is healthy.
+    pub fn run_step<'a>(
+        &'a self,
+        plan: &'a Plan,
+        step: &'a [Server],
+        watched: &'a mut Vec<Server>,
+    ) -> LocalBoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let deadline = Instant::now() + self.timeout;
-            let restarted =
-                try_join_all(step.iter().map(|server| self.restart(plan, server, deadline))).await?;
-            self.retry(deadline, async || self.check_health().await).await?;
-            for (server, first) in step.iter().zip(restarted) {
-                let now = self.retry(deadline, async || self.send(server, &Action::Describe).await).await?;
-                ensure!(
-                    now.is_some_and(|now| now.started == first.started),
-                    "{server} started, but did not keep running"
-                );
+            // A colocated worker has its final process only once its master has restarted.
+            let concurrency = if step[0].is_master() { 1 } else { step.len() };
+            let restarts = stream::iter(step).map(|server| self.restart(plan, server, deadline));
+            let restarted: Vec<State> = restarts.buffered(concurrency).try_collect().await?;
+            if plan.is_canary(&step[0]) {
+                (self.report_wait)(&format!("{} must keep running for {CANARY_TIME:?}", step[0]));
+                sleep(CANARY_TIME).await;
             }
+            for (server, state) in step.iter().zip(restarted) {
+                watched.push(Server { state: Some(state), ..server.clone() });
+            }
+            self.wait_until_healthy(watched).await?;
+            watched.sort_by_key(|server| !server.is_master());
+            watched.truncate(WATCHED_MAX);
             Ok(())
         })
     }
 
     /// Restarts one server, and returns the state of its new process once that has had time to fail.
     async fn restart(&self, plan: &Plan, server: &Server, deadline: Instant) -> Result<State> {
-        let old_start = server.state.as_ref().map(|state| state.started);
         // Any request or response may be lost in the restart, so the action is repeated until a new process responds.
         let attempt = async || {
             let state = self.send(server, &Action::Describe).await?;
@@ -94,7 +117,8 @@ impl Rollout<'_> {
                 Installed::Unusable(_) => true,
             };
             // A colocated worker can have a new process of the old binary, until its master restarts.
-            if is_blocked || (Some(state.started) != old_start && !state.is_colocated) {
+            let awaits_master = state.is_colocated && state.installed != Installed::Running;
+            if is_blocked || (Some(state.started) != server.started() && !awaits_master) {
                 return Ok(state);
             }
             if server.is_master() {
@@ -179,7 +203,7 @@ impl Rollout<'_> {
         ensure!(are_masters_ready && report.disagreements.is_empty(), "{problem}");
         ensure!(
             verdict == Verdict::Healthy || self.allow_degraded,
-            "{problem} (--skip-node or --allow-degraded overrides this check)"
+            "{problem} (--skip-node ignores a node; pass --allow-degraded only if the installed binary is the fix)"
         );
         let holder = report.leader_lease.context(problem)?.holder;
         // The masters were listed when the command started, perhaps from a kubeconfig that names only some of them.

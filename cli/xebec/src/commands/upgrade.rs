@@ -10,7 +10,7 @@ use cluster::backup::location::Location;
 use cluster::flags::duration::duration;
 use cluster::upgrade::plan::{self, Plan, Server};
 use cluster::upgrade::protocol::Build;
-use cluster::upgrade::rollout::Rollout;
+use cluster::upgrade::rollout::{Rollout, WATCHED_MAX};
 use ctl::terminal;
 
 use crate::flags::cluster::ClusterArgs;
@@ -37,7 +37,7 @@ pub(crate) struct Upgrade {
     /// Number of workers to restart at a time. The first worker always restarts alone.
     #[arg(long, value_name = "COUNT", default_value = "3", conflicts_with = "finalize")]
     max_unavailable: NonZeroUsize,
-    /// Time to wait for the servers of one step to restart and for the cluster to be healthy again.
+    /// Time to wait for the servers of one step to restart, and again for the cluster to be healthy.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
     timeout: Duration,
     /// Directory or s3://BUCKET/PREFIX for the backup.
@@ -94,16 +94,22 @@ pub(crate) async fn run(upgrade: &Upgrade) -> Result<()> {
             .await
             .context("nothing was restarted, because the backup failed (see --backup-dir)")?;
     }
+    // The servers that an interrupted run has upgraded must keep running too. Half of the room is left for this run.
+    let upgraded = servers.iter().filter(|server| !plan.restarts(server));
+    let mut watched: Vec<Server> = upgraded.take(WATCHED_MAX / 2).cloned().collect();
     for (number, step) in (1..).zip(&plan.steps) {
-        rollout.wait_until_healthy().await.with_context(|| format!("stopped before step {number}"))?;
+        // A server may have failed during the confirmation or the backup.
+        if let Err(error) = rollout.wait_until_healthy(&watched).await {
+            bail!("stopped before step {number}: {error:#}\n\n{}", upgrade.remedy());
+        }
         let (started, names) = (Instant::now(), plan::names(step));
         let instruction = match step.iter().all(|server| server.state.is_some()) {
             true => format!("Restarting {names}"),
             false => format!("Now restart {names} by hand, as with `systemctl restart {}`", unit(&step[0])),
         };
         terminal::line(format!("[{number}/{}] {instruction}", plan.steps.len()))?;
-        if let Err(error) = rollout.run_step(&plan, step).await {
-            bail!("stopped at step {number}: {error:#}\n\n{}", upgrade.remedy(&step[0]));
+        if let Err(error) = rollout.run_step(&plan, step, &mut watched).await {
+            bail!("stopped at step {number}: {error:#}\n\n{}", upgrade.remedy());
         }
         terminal::line(format!("      done after {} s", started.elapsed().as_secs()))?;
     }
@@ -155,11 +161,10 @@ impl Upgrade {
         terminal::line(format!("      {}", backup.write(&self.backup_dir.join(&name)).await?))
     }
 
-    fn remedy(&self, server: &Server) -> String {
-        let mut remedy = format!(
-            "No later step was started. A server's log shows why it fails: `journalctl -u {}` on its host.\n\
+    fn remedy(&self) -> String {
+        let mut remedy = String::from(
+            "No later step was started. A server's log shows why it fails: `journalctl -u 'xebec-*'` on its host.\n\
              To go on, remove the cause and run this command again.",
-            unit(server)
         );
         if !self.finalize {
             remedy += "\nTo go back, install the previous package on all hosts, make sure that all masters run, \
@@ -170,6 +175,9 @@ impl Upgrade {
 
     fn print_result(&self, plan: &Plan, servers: &[Server]) -> Result<()> {
         terminal::line(format!("The cluster runs {}.", plan.target))?;
+        if self.allow_degraded {
+            terminal::line("Because of --allow-degraded, it may not be healthy; check `xebec status`.")?;
+        }
         if !self.skip_node.is_empty() {
             terminal::line(format!("These nodes were not checked: {}.", plan::names(&self.skip_node)))?;
         }

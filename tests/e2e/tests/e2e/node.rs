@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use e2e::binary::binary;
+use e2e::binary::{binary, xebec};
 use e2e::leaks::ctr;
 use e2e::registry::Registry;
 use e2e::{Kubectl, Output, Scenario, eventually, note, programs};
@@ -31,6 +31,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "node::inode_pressure", run: disk::inode_pressure },
     Scenario { name: "node::crun", run: crun },
+    Scenario { name: "node::finalize", run: finalize },
     Scenario { name: "node::containerd_2", run: containerd_2::features },
 ];
 
@@ -310,4 +311,17 @@ fn crun() -> Result<()> {
     // or the worker would take its cgroups to be in use.
     ensure!(!is_hidden || Command::new("umount").arg(hybrid).status()?.success());
     outcome
+}
+
+/// `xebec upgrade --finalize` recognizes the new process of a worker that has restarted with its master.
+fn finalize() -> Result<()> {
+    let mut site = Site::new()?;
+    fs::create_dir_all(site.path("a/master"))?;
+    fs::write(site.path("a/master/feature-level"), "2")?;
+    site.start_master(&[])?;
+    let dir = site.path("a").display().to_string();
+    let output =
+        xebec(&["upgrade", "--finalize", "--yes", "--skip-backup", "--timeout=1m", "--dir", &dir])?.ok()?;
+    ensure!(output.contains("Restarting master a, worker a"), "{output}");
+    Ok(())
 }

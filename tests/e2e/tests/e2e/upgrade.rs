@@ -3,7 +3,7 @@
 
 mod command;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "upgrade::under_load", run: under_load },
     Scenario { name: "upgrade::with_fenced_pods", run: command::with_fenced_pods },
     Scenario { name: "upgrade::from_previous_release", run: command::from_previous_release },
+    Scenario { name: "upgrade::late_crashes", run: command::late_crashes },
     Scenario { name: "upgrade::refusals", run: command::refusals },
     Scenario { name: "upgrade::feature_level", run: command::feature_level },
 ];
@@ -61,7 +62,7 @@ fn restart(masters: &mut Masters, host: usize, program: &Path) -> Result<()> {
 
 fn under_load() -> Result<()> {
     let new = binary()?;
-    let old = std::env::var_os("XEBEC_PREVIOUS").map_or_else(|| new.clone(), PathBuf::from);
+    let old = command::other_build("XEBEC_PREVIOUS")?;
     let mut masters = Masters::new(3)?;
     masters.create(&old, &[])?;
     let (dir, backup) = (masters.path("a"), masters.path("before.xebec"));

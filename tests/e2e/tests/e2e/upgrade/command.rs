@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use client::k8s_openapi::jiff::Timestamp;
 use e2e::api::Api;
-use e2e::binary::{binary, run, xebec};
+use e2e::binary::{Output, binary, run, xebec};
 use e2e::masters::Masters;
 use e2e::{Cluster, eventually, note};
 use serde_json::json;
@@ -23,8 +23,15 @@ const RETRY_TIME: Duration = Duration::from_secs(10);
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 const SERVERS: [&str; 5] = ["master-1", "master-2", "master-3", "worker-1", "worker-2"];
 
-fn read_binary(variable: &str) -> Result<Vec<u8>> {
-    Ok(fs::read(std::env::var_os(variable).map(PathBuf::from).map_or_else(binary, Ok)?)?)
+/// Returns the binary that `variable` names, or else the tested one. The scenario's report says which it was.
+pub(super) fn other_build(variable: &str) -> Result<PathBuf> {
+    let Some(program) = std::env::var_os(variable) else {
+        note(format!("{variable} is not set, so both builds are the same"));
+        return binary();
+    };
+    let version = run(Command::new(&program).args(["version", "--client"]))?.ok()?;
+    note(format!("{variable} is {}", version.trim().replace('\n', ", ")));
+    Ok(program.into())
 }
 
 /// Replaces a program as a package manager does.
@@ -132,7 +139,7 @@ fn only_administrators_may_ask(cluster: &Cluster, admin: &Api) -> Result<()> {
 
 fn interrupt_and_resume(cluster: &Cluster, program: &Path) -> Result<()> {
     let (dir, holder) = (cluster.dir(), cluster.holder()?);
-    install(program, &read_binary("XEBEC_NEXT")?)?;
+    install(program, &fs::read(other_build("XEBEC_NEXT")?)?)?;
     run(&mut upgrade(dir, &["--dry-run"])?)?.ok()?;
     ensure!(run(&mut upgrade(dir, &[])?)?.rejected()?.contains("--yes"), "it did not ask");
     ensure!(upgraded(cluster, program)?.is_empty(), "servers restarted without consent");
@@ -176,11 +183,48 @@ fn fail_and_roll_back(cluster: &Cluster, program: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Runs an upgrade, and kills the server of step `victim_step` once the next step has begun. Its supervisor restarts it.
+fn expect_stop_after_crash(cluster: &Cluster, victim_step: usize) -> Result<()> {
+    let mut command = upgrade(cluster.dir(), &["--yes", "--skip-backup", "--max-unavailable=1"])?;
+    let mut command = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut restarted = Vec::new();
+    for line in BufReader::new(command.stdout.take().context("no output")?).lines() {
+        let line = line?;
+        if line.contains("] Restarting ") {
+            restarted.push(line.rsplit(' ').next().context("a name")?.to_owned());
+            if restarted.len() == victim_step + 1 {
+                cluster.signal(&restarted[victim_step - 1], "KILL")?;
+            }
+        }
+    }
+    let error = Output::from(command.wait_with_output()?).rejected()?;
+    ensure!(restarted.len() == victim_step + 1, "it restarted {restarted:?}: {error}");
+    let expected = format!("{} started, but did not keep running", restarted[victim_step - 1]);
+    ensure!(error.contains(&expected) && error.contains("To go back"), "{error}");
+    Ok(())
+}
+
+/// A server that crashes after its own step stops the upgrade, although the cluster is soon healthy again.
+pub(super) fn late_crashes() -> Result<()> {
+    let root = tempfile::tempdir()?;
+    let (program, dir) = (root.path().join("xebec"), root.path().join("cluster"));
+    install(&program, &fs::read(binary()?)?)?;
+    let cluster = Cluster::found_in(&dir)?;
+    run(Command::new(&program).args(["up", "--detach", "--workers", "3", "--dir"]).arg(&dir))?.ok()?;
+    install(&program, &fs::read(binary()?)?)?;
+    expect_stop_after_crash(&cluster, 1).context("the first master crashed")?;
+    // The second run starts with the last master.
+    expect_stop_after_crash(&cluster, 2).context("the first worker crashed")?;
+    let output = run(&mut upgrade(&dir, &["--yes"])?)?.ok()?;
+    ensure!(output.contains("[1/1] Restarting worker worker-3"), "{output}");
+    Ok(())
+}
+
 /// Masters without a supervisor. If their release cannot restart itself, the test follows the command's instructions.
 pub(super) fn from_previous_release() -> Result<()> {
     let mut masters = Masters::new(3)?;
     let program = PathBuf::from(masters.path("xebec"));
-    install(&program, &read_binary("XEBEC_PREVIOUS")?)?;
+    install(&program, &fs::read(other_build("XEBEC_PREVIOUS")?)?)?;
     masters.create(&program, &[])?;
     install(&program, &fs::read(binary()?)?)?;
     let clients = (0..3).map(|host| masters.api(host)).collect::<Result<Vec<_>>>()?;
