@@ -71,6 +71,9 @@ fn lose_and_restore(masters: &mut Masters) -> Result<()> {
     let token = masters.run(0, &["token", "create", "--dir", &first])?.ok()?;
     let (server, logs) = (masters.url(0), masters.path("pod-logs"));
     let flags = ["--server", &server, "--token", token.trim(), "--pod-logs-dir", &logs];
+    // The default thresholds would make the cluster's health depend on the free space of the host's disk.
+    let flags =
+        [&flags[..], &["--eviction-hard=memory.available<100Mi", "--image-gc-high-threshold=100"]].concat();
     masters.spawn(WORKER, &binary()?, "worker", &flags)?;
     let api = masters.api(0)?;
     eventually("the worker has joined", TIMEOUT, || api.get(NODE_LEASE))
