@@ -1,6 +1,7 @@
 //! The standalone store under load with random kills and power losses: no acknowledged write is lost and
 //! transactions stay atomic.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -60,7 +61,11 @@ fn kills() -> Result<()> {
         for victim in &victims {
             stores.restart(victim)?;
         }
-        stores.wait_ready()?;
+        stores.wait_ready().with_context(|| {
+            let members =
+                MEMBERS.map(|name| describe(&stores, name).unwrap_or_else(|error| error.to_string()));
+            format!("round {round}, after killing {victims:?}:\n{}\n", members.join("\n"))
+        })?;
         if round % CHECK_EVERY == 0 || round == rounds {
             load.stop_writers();
             load.check(DELIVERY_TIMEOUT)?;
@@ -70,6 +75,17 @@ fn kills() -> Result<()> {
     load.stop_writers();
     note(format!("{rounds} rounds, {} acknowledged writes verified", load.check(DELIVERY_TIMEOUT)?));
     Ok(())
+}
+
+/// Returns a member's process state, CPU time and latest log lines, which tell a slow start from a failed one.
+fn describe(stores: &StoreCluster, name: &str) -> Result<String> {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", stores.process(name)?))?;
+    // The fields are numbered in proc_pid_stat(5).
+    let field = |number: usize| stat.split(' ').nth(number - 1).unwrap_or_default();
+    let log = fs::read_to_string(stores.data(name).with_extension("log"))?;
+    let lines: Vec<&str> = log.lines().collect();
+    let latest = lines[lines.len().saturating_sub(5)..].join("\n");
+    Ok(format!("{name}: state {}, {} user and {} system ticks\n{latest}", field(3), field(14), field(15)))
 }
 
 fn power_losses() -> Result<()> {
