@@ -47,11 +47,14 @@ pub struct Contents {
     pub history: Option<State>,
     /// The cluster's keys, if the backup has them and the recovery key was given.
     pub keys: Option<ClusterKeys>,
+    /// Whether it was opened by the root keys of a PKI directory with other CAs. It is then the backup of another
+    /// cluster, or the CAs were replaced in between.
+    pub has_other_cas: bool,
 }
 
 impl Contents {
     fn native(state: State, keys: Option<ClusterKeys>) -> Contents {
-        Contents { backup: state.latest(), history: Some(state), keys }
+        Contents { backup: state.latest(), history: Some(state), keys, has_other_cas: false }
     }
 }
 
@@ -76,7 +79,8 @@ impl BackupFile {
         }
         if Format::detect(&bytes) == Format::Etcd {
             let parse = if options.skip_hash_check { Backup::parse_without_hash } else { Backup::parse };
-            let contents = Contents { backup: parse(&bytes)?, history: None, keys: None };
+            let contents =
+                Contents { backup: parse(&bytes)?, history: None, keys: None, has_other_cas: false };
             return Ok(BackupFile::verified(bytes, contents, None));
         }
         let state = State::parse(&bytes).context("neither an etcd snapshot nor a valid Xebec backup")?;
@@ -99,7 +103,13 @@ impl BackupFile {
             options.pki.as_deref().and_then(|pki| encryption_keys::load(pki).ok()).unwrap_or_default();
         let candidates: Vec<_> = keyring.roots.iter().map(RecoveryKey::derived_from).collect();
         match sealed::open(&bytes, &candidates)? {
-            Some((state, _)) => Ok(BackupFile::verified(bytes, Contents::native(state, None), id)),
+            Some((state, keys)) => {
+                let mut contents = Contents::native(state, None);
+                if let Some(pki) = &options.pki {
+                    contents.has_other_cas = !keys.has_cas_of(pki)?;
+                }
+                Ok(BackupFile::verified(bytes, contents, id))
+            }
             None => {
                 let summary =
                     summary.context("this file is encrypted; pass its key with --recovery-key-file")?;

@@ -61,6 +61,11 @@ impl ClusterKeys {
         self.0.iter().find(|(path, _)| path.ends_with(name)).and_then(|(_, bytes)| str::from_utf8(bytes).ok())
     }
 
+    /// Returns whether the PKI directory `pki` has the same CAs. They are replaced together, so one stands for all.
+    pub(super) fn has_cas_of(&self, pki: &Path) -> Result<bool> {
+        Ok(self.text("peer-ca.key") == Some(&files::read_to_string(&pki.join("peer-ca.key"))?))
+    }
+
     /// Writes the files below `dir`, readable only by their owner.
     pub fn write(&self, dir: &Path) -> Result<()> {
         // The configuration comes last, because its presence implies that the other files exist.

@@ -26,7 +26,7 @@ use crate::files;
 use crate::pki::encryption_keys;
 use crate::succession::record;
 
-/// The operator's choices for a restore.
+/// The settings of a restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options<'a> {
     /// The standalone master that this host is, if the directory does not say.
@@ -35,6 +35,9 @@ pub struct Options<'a> {
     pub bump_revision: Option<u64>,
     /// The names of former standalone masters that can never run again.
     pub lost: &'a [String],
+    /// Whether the backup has other CAs than the directory. Its revisions may then be those of another cluster, and
+    /// cannot show that its keys are newer than the host's.
+    pub has_other_cas: bool,
 }
 
 /// Returns the amount to add to `revision`, so that no earlier cluster has issued the result.
@@ -61,11 +64,14 @@ fn infer_name(dir: &Path) -> Result<String> {
     })
 }
 
+fn stored<'a>(backup: &'a Backup, key: &str) -> Option<&'a [u8]> {
+    backup.key_values().iter().find(|kv| kv.key == key).map(|kv| &kv.value[..])
+}
+
 /// Names the keys that will open the restored cluster's backups. A replacement may have been lost with the old data.
 fn describe_keys(backup: &Backup, keyring: &Keyring, pki: &Path) -> Result<String> {
-    let stored = |key: &str| backup.key_values().iter().find(|kv| kv.key == key).map(|kv| &kv.value[..]);
-    let recipient = Recipient::current(stored(recovery_key::STORE_KEY), pki);
-    let policy = keyring.policy(stored(POLICY_KEY))?;
+    let recipient = Recipient::current(stored(backup, recovery_key::STORE_KEY), pki);
+    let policy = keyring.policy(stored(backup, POLICY_KEY))?;
     let plaintext = if policy.enabled {
         ""
     } else {
@@ -79,6 +85,52 @@ fn describe_keys(backup: &Backup, keyring: &Keyring, pki: &Path) -> Result<Strin
     ))
 }
 
+/// Gives `backup` the revision, the recovery key and the root key of the host's data where those are newer. A key may have
+/// been replaced because it was lost or had leaked. Returns a warning, or an empty string if no key needs one.
+async fn keep_host_keys(
+    backup: &mut Backup,
+    data_dirs: &[(String, PathBuf)],
+    keyring: &Keyring,
+    has_other_cas: bool,
+) -> &'static str {
+    let mut newest: Option<State> = None;
+    for (_, data_dir) in data_dirs {
+        // An unreadable directory may be the reason for the restore.
+        let state = State::from_data_dir(data_dir).await.ok();
+        newest = newest.into_iter().chain(state).max_by_key(State::revision);
+    }
+    let Some(state) = newest else {
+        // The snapshot of `xebec import` brings no keys.
+        if stored(backup, recovery_key::STORE_KEY).is_none() {
+            return "";
+        }
+        return "warning: this host has no readable data, so the backup's keys apply, even if you have replaced them since\n";
+    };
+    backup.advance_to(state.revision());
+    let mut keep = |key: &str| {
+        if has_other_cas {
+            backup.retain(|kv| kv.key != key);
+        }
+        backup.copy_if_newer(&state, key);
+    };
+    keep(recovery_key::STORE_KEY);
+    // If the newer root key is itself lost, keeping it active would make every write of a Secret fail.
+    let policy = keyring.policy(state.snapshot().get(POLICY_KEY).as_deref());
+    if policy.and_then(|policy| keyring.root(policy.key.root)).is_err() {
+        return "warning: this host's active root key is missing from `encryption-keys`, so the backup's root key applies\n";
+    }
+    keep(POLICY_KEY);
+    let has_changed = |key: &str| stored(backup, key) != state.snapshot().get(key).as_deref();
+    if has_other_cas {
+        "warning: the backup has other CAs than this host, so the host's keys stay, even if the backup's are newer; \
+         unless you have rotated it, the root key is the first in `encryption-keys`\n"
+    } else if has_changed(recovery_key::STORE_KEY) || has_changed(POLICY_KEY) {
+        "warning: the backup has newer keys than this host's data, and they replace the host's\n"
+    } else {
+        ""
+    }
+}
+
 /// Replaces the data of the stopped masters in `dir`, and returns the revision at which the cluster starts and any
 /// lines for the operator.
 pub(crate) async fn install(
@@ -86,7 +138,7 @@ pub(crate) async fn install(
     dir: &Path,
     options: Options<'_>,
 ) -> Result<(Revision, String)> {
-    let Options { name, bump_revision: bump, lost } = options;
+    let Options { name, bump_revision: bump, lost, has_other_cas } = options;
     let is_local = ClusterDir::new(dir)?.cluster().exists();
     ensure!(
         !is_local || lost.is_empty(),
@@ -97,19 +149,8 @@ pub(crate) async fn install(
     }
     let (existing, pki) = (data_dirs(dir)?, pki_of(dir)?);
     let keyring = encryption_keys::load(&pki)?;
-    for (_, data_dir) in &existing {
-        // An unreadable directory may be the reason for the restore.
-        let Ok(state) = State::from_data_dir(data_dir).await else { continue };
-        backup.advance_to(state.revision());
-        // The backup's recovery key or root key may since have been replaced because it was lost or had leaked.
-        backup.copy_if_newer(&state, recovery_key::STORE_KEY);
-        // If the newer root key is itself lost, keeping it active would make every write of a Secret fail.
-        let policy = keyring.policy(state.snapshot().get(POLICY_KEY).as_deref());
-        if policy.is_ok_and(|policy| keyring.root(policy.key.root).is_ok()) {
-            backup.copy_if_newer(&state, POLICY_KEY);
-        }
-    }
-    let keys = describe_keys(&backup, &keyring, &pki)?;
+    let warning = keep_host_keys(&mut backup, &existing, &keyring, has_other_cas).await;
+    let keys = warning.to_owned() + &describe_keys(&backup, &keyring, &pki)?;
     let state = backup
         .restore(bump.unwrap_or_else(|| revision_bump(backup.revision(), SystemTime::from(env::now()))))?;
     if is_local {
@@ -204,8 +245,8 @@ pub fn restore_cluster<'a>(
         let mut missing = Vec::new();
         if let Some(keys) = keys {
             ensure!(
-                keys.text("peer-ca.key") == Some(&files::read_to_string(&pki.join("peer-ca.key"))?),
-                "{} has other CAs than the backup; choose an empty --dir, or keep them: add the backup's root keys to \
+                keys.has_cas_of(&pki)?,
+                "{} has other CAs than the backup; choose an empty --dir, or keep them: append the backup's root keys to \
                  `encryption-keys`, and omit the recovery key",
                 dir.display()
             );

@@ -21,6 +21,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "backups::control_plane_restore", run: control_plane_restore },
     Scenario { name: "backups::opened_with_age", run: opened_with_age },
     Scenario { name: "backups::replaced_keys_stay_replaced", run: replaced_keys::stay_replaced },
+    Scenario { name: "backups::keys_of_another_cluster", run: replaced_keys::of_another_cluster },
     Scenario { name: "backups::store_of_release_0_3_0", run: disk_formats::store },
     Scenario { name: "backups::cluster_of_release_0_3_0", run: disk_formats::cluster },
     Scenario { name: "backups::obsolete_formats", run: disk_formats::obsolete },

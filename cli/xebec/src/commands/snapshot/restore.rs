@@ -101,7 +101,8 @@ impl Restore {
             "the backup contains no keys; omit the recovery key, and put a copy of the cluster's `cluster` or `pki` \
              directory into --dir"
         );
-        let Contents { backup, history, keys } = file.into_contents().context("nothing was restored")?;
+        let Contents { backup, history, keys, has_other_cas } =
+            file.into_contents().context("nothing was restored")?;
         let (revision, backup) = match self.at {
             Some(at) => read_at(name, history, at).await?,
             None => {
@@ -114,7 +115,8 @@ impl Restore {
             cluster_dirs::announce(&dir);
         }
         let member = Some(self.member.name.as_str()).filter(|name| *name != "default");
-        let options = Options { name: member, bump_revision: self.bump_revision, lost: &self.lost };
+        let options =
+            Options { name: member, bump_revision: self.bump_revision, lost: &self.lost, has_other_cas };
         let (start, summary) = match (layout, &self.dir, &self.member.data_dir) {
             (Some(Layout::Xebec), ..) if self.rehearsal => {
                 rehearsal::restore(backup, &dir, keys, options).await?

@@ -39,8 +39,8 @@ fn save(cluster: &Cluster, file: &Path) -> Result<(String, Keys)> {
     Ok((backup["revision"].to_string(), Keys { recovery, root }))
 }
 
-/// Restores the stopped cluster, checks which keys it then uses, and stops it again.
-fn expect_after_restore(cluster: &Cluster, file: &Path, flags: &[&str], expected: &Keys) -> Result<()> {
+/// Restores the stopped cluster, checks which keys it then uses, and stops it again. Returns what the restore printed.
+fn expect_after_restore(cluster: &Cluster, file: &Path, flags: &[&str], expected: &Keys) -> Result<String> {
     let output = run(cluster, &[&["snapshot", "restore", &file.display().to_string()], flags].concat())?;
     cluster.start(&FLAGS)?;
     cluster.kubectl()?.ok(&["label", "secret", "kept", "writable=yes"])?;
@@ -48,7 +48,8 @@ fn expect_after_restore(cluster: &Cluster, file: &Path, flags: &[&str], expected
     let (_, keys) = save(cluster, &scratch.path().join("backup"))?;
     ensure!(keys == *expected, "the cluster uses {keys:?}, expected {expected:?}");
     ensure!(output.contains(&keys.recovery) && output.contains(&keys.root), "{keys:?} are not in: {output}");
-    cluster.stop()
+    cluster.stop()?;
+    Ok(output)
 }
 
 pub(super) fn stay_replaced() -> Result<()> {
@@ -69,24 +70,56 @@ pub(super) fn stay_replaced() -> Result<()> {
     ensure!(new.recovery != old.recovery && new.root != old.root, "{old:?} were not replaced: {new:?}");
     cluster.stop()?;
 
-    expect_after_restore(&cluster, &earlier, &[], &new).context("only the host knows the new keys")?;
+    let output =
+        expect_after_restore(&cluster, &earlier, &[], &new).context("only the host knows the new keys")?;
+    ensure!(!output.contains("warning"), "{output}");
 
     fs::remove_dir_all(&data)?;
     fs::rename(&stale_data, &data)?;
-    expect_after_restore(&cluster, &later, &["--at", &revision], &new)
+    let output = expect_after_restore(&cluster, &later, &["--at", &revision], &new)
         .context("only the backup's latest revision has the new keys")?;
+    ensure!(output.contains("has newer keys"), "{output}");
 
     fs::write(&keys_file, old_roots)?;
     let usable = Keys { root: old.root.clone(), ..new };
-    expect_after_restore(&cluster, &earlier, &[], &usable).context("the new root key is lost")?;
+    let output =
+        expect_after_restore(&cluster, &earlier, &[], &usable).context("the new root key is lost")?;
+    ensure!(output.contains("root key is missing"), "{output}");
 
     fs::remove_dir_all(&data)?;
-    expect_after_restore(&cluster, &earlier, &[], &old).context("nothing records the new keys")?;
+    let output =
+        expect_after_restore(&cluster, &earlier, &[], &old).context("nothing records the new keys")?;
+    ensure!(output.contains("no readable data"), "{output}");
 
     cluster.start(&FLAGS)?;
     run(&cluster, &["secrets-encrypt", "disable"])?;
     cluster.stop()?;
     let output = run(&cluster, &["snapshot", "restore", &earlier.display().to_string()])?;
     ensure!(output.contains("unencrypted"), "no warning that encryption stays disabled: {output}");
+    Ok(())
+}
+
+/// The other cluster has stored its keys at later revisions than this one, which must not make them count as newer.
+pub(super) fn of_another_cluster() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let [foreign, own] = ["foreign", "own"].map(|name| scratch.path().join(name));
+    let create_secret = ["create", "secret", "generic", "kept", "--from-literal=a=b"];
+    let other = Cluster::up(&FLAGS)?;
+    other.kubectl()?.ok(&create_secret)?;
+    run(&other, &["snapshot", "new-recovery-key"])?;
+    run(&other, &["secrets-encrypt", "rotate-keys", "--root"])?;
+    save(&other, &foreign)?;
+    other.stop()?;
+
+    let cluster = Cluster::up(&FLAGS)?;
+    cluster.kubectl()?.ok(&create_secret)?;
+    let (_, keys) = save(&cluster, &own)?;
+    cluster.stop()?;
+    let [own_roots, other_roots] = [&cluster, &other].map(|it| it.dir().join("pki/encryption-keys"));
+    fs::write(&own_roots, [fs::read(&own_roots)?, fs::read(other_roots)?].concat())?;
+    let output =
+        expect_after_restore(&cluster, &foreign, &[], &keys).context("the other cluster's backup")?;
+    ensure!(output.contains("has other CAs"), "{output}");
+    expect_after_restore(&cluster, &own, &[], &keys).context("the return to its own backup")?;
     Ok(())
 }
