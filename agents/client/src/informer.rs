@@ -111,8 +111,8 @@ impl<K: Kind> Informer<K> {
     /// Returns a handle to `object` for a caller that keeps it for long. It takes no memory of its own if the cache
     /// has this version as JSON.
     pub fn lazy(&self, object: &Arc<K>) -> Lazy<K> {
-        match self.store.json(object.meta()) {
-            Some(json) => Lazy::encoded(json, self.store.decode),
+        match self.store.encoded(object.meta()) {
+            Some(encoded) => Lazy::encoded(encoded),
             None => object.clone().into(),
         }
     }

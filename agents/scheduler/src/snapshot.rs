@@ -157,7 +157,7 @@ impl NodeView {
             *self.controlled.entry(controller.to_owned()).or_insert(0) += 1;
         }
         if has_terms(&pod) {
-            insert(&mut self.with_affinity, pod.clone());
+            insert(&mut self.with_affinity, Arc::clone(&info.whole));
         }
         let at = self.pods.partition_point(|other| other.key < info.key);
         self.pods.insert(at, info);

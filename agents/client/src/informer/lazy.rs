@@ -4,27 +4,28 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use super::object::Kind;
-use super::store::{Decoder, downcast, redecode};
+use super::store::{Encoded, downcast};
 
 /// One version of an object, which shares its JSON with the cache. Dereferencing it decodes the whole object and keeps
-/// that.
+/// that copy, which the readers of the cache then share.
 #[derive(Debug)]
 pub struct Lazy<K> {
-    encoded: Option<(Arc<str>, Decoder)>,
+    encoded: Option<Arc<Encoded>>,
     decoded: OnceLock<Arc<K>>,
 }
 
 impl<K: Kind> Lazy<K> {
-    pub(super) fn encoded(json: Arc<str>, decode: Decoder) -> Lazy<K> {
-        Lazy { encoded: Some((json, decode)), decoded: OnceLock::new() }
+    pub(super) fn encoded(encoded: Arc<Encoded>) -> Lazy<K> {
+        Lazy { encoded: Some(encoded), decoded: OnceLock::new() }
     }
 
     /// Returns the object without keeping it decoded.
     pub fn load(&self) -> Arc<K> {
-        self.decoded.get().cloned().unwrap_or_else(|| {
-            let (json, decode) = self.encoded.as_ref().expect("invariant: one of the two forms exists");
-            downcast(redecode(*decode, json))
-        })
+        self.decoded.get().cloned().unwrap_or_else(|| downcast(self.json().load()))
+    }
+
+    fn json(&self) -> &Encoded {
+        self.encoded.as_ref().expect("invariant: one of the two forms exists")
     }
 }
 
@@ -38,6 +39,6 @@ impl<K: Kind> Deref for Lazy<K> {
     type Target = Arc<K>;
 
     fn deref(&self) -> &Arc<K> {
-        self.decoded.get_or_init(|| self.load())
+        self.decoded.get_or_init(|| downcast(self.json().share()))
     }
 }

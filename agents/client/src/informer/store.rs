@@ -7,8 +7,8 @@ use std::any::Any;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use component_base::{Cache, Keep};
@@ -71,20 +71,62 @@ pub(super) fn downcast<K: Kind>(object: Object) -> Arc<K> {
     object.downcast().expect("invariant: a store holds only the type it was created for")
 }
 
-pub(super) fn redecode(decode: Decoder, json: &str) -> Object {
-    decode(json).expect("invariant: JSON is cached only after it has been decoded")
+/// One version of an object, as JSON.
+#[derive(Debug)]
+pub(super) struct Encoded {
+    json: Box<str>,
+    version: u64,
+    decode: Decoder,
+    /// The decoded copy that readers share. The API server's quota pays for only one.
+    shared: Mutex<Option<Weak<dyn AnyObject>>>,
+}
+
+impl Encoded {
+    /// Returns the object to a reader that will soon drop it.
+    pub(super) fn load(&self) -> Object {
+        let shared = self.shared.lock().as_ref().and_then(Weak::upgrade);
+        shared.unwrap_or_else(|| self.decode())
+    }
+
+    /// Returns the object. Other readers get the same copy for as long as anyone holds it.
+    pub(super) fn share(&self) -> Object {
+        let mut shared = self.shared.lock();
+        let object = shared.as_ref().and_then(Weak::upgrade).unwrap_or_else(|| self.decode());
+        *shared = Some(Arc::downgrade(&object));
+        object
+    }
+
+    fn decode(&self) -> Object {
+        (self.decode)(&self.json).expect("invariant: JSON is cached only after it has been decoded")
+    }
 }
 
 /// One version of an object, in the [`Form`] of its store.
 #[derive(Clone)]
 enum Entry {
     Decoded(Object),
-    Encoded { json: Arc<str>, version: u64 },
+    Encoded(Arc<Encoded>),
+}
+
+impl Entry {
+    /// Returns the object without counting that as a use.
+    fn load(&self) -> Object {
+        match self {
+            Entry::Decoded(object) => object.clone(),
+            Entry::Encoded(encoded) => encoded.load(),
+        }
+    }
+
+    /// Returns whether both are the same JSON, apart from the type before the metadata, which a list may omit.
+    fn has_json_of(&self, other: &Entry) -> bool {
+        let (Entry::Encoded(own), Entry::Encoded(other)) = (self, other) else { return false };
+        let [own, other] = [own, other].map(|it| &it.json[it.json.find("\"metadata\":").unwrap_or(0)..]);
+        own == other
+    }
 }
 
 /// The decoded copy of an [`Entry::Encoded`].
 struct InUse {
-    json: Arc<str>,
     object: Object,
     was_read: AtomicBool,
 }
@@ -106,7 +148,7 @@ impl Contents {
 pub(super) struct Store {
     /// The kind name, for logs.
     kind: String,
-    pub(super) decode: Decoder,
+    decode: Decoder,
     form: Form,
     objects: RwLock<Contents>,
     in_use: Cache<Arc<ObjectKey>, Arc<InUse>>,
@@ -136,30 +178,26 @@ impl Store {
         loop {
             tokio::time::sleep(IN_USE_PERIOD).await;
             self.in_use.retain(|copy| copy.was_read.swap(false, Ordering::Relaxed));
-        }
-    }
-
-    /// Returns the object of an entry without counting that as a use.
-    fn load(&self, key: &Arc<ObjectKey>, entry: &Entry) -> Object {
-        match entry {
-            Entry::Decoded(object) => object.clone(),
-            Entry::Encoded { json, .. } => match self.in_use.get(key) {
-                Some(copy) if Arc::ptr_eq(&copy.json, json) => copy.object.clone(),
-                _ => redecode(self.decode, json),
-            },
+            // A weak reference keeps the outermost allocation of a dropped object, which is as large as a pod's JSON.
+            for entry in self.objects.read().by_key.values() {
+                if let Entry::Encoded(encoded) = entry {
+                    encoded.shared.lock().take_if(|shared| shared.strong_count() == 0);
+                }
+            }
         }
     }
 
     /// Returns the object of an entry, and keeps it decoded for a while.
     fn load_and_keep(&self, key: &Arc<ObjectKey>, entry: &Entry) -> Object {
-        let Entry::Encoded { json, .. } = entry else { return self.load(key, entry) };
-        if let Some(copy) = self.in_use.get(key).filter(|copy| Arc::ptr_eq(&copy.json, json)) {
-            copy.was_read.store(true, Ordering::Relaxed);
-            return copy.object.clone();
+        let Entry::Encoded(encoded) = entry else { return entry.load() };
+        let object = encoded.share();
+        match self.in_use.get(key) {
+            Some(copy) if Arc::ptr_eq(&copy.object, &object) => copy.was_read.store(true, Ordering::Relaxed),
+            _ => {
+                let copy = InUse { object: object.clone(), was_read: AtomicBool::new(true) };
+                self.in_use.insert(key.clone(), Arc::new(copy), 1);
+            }
         }
-        let object = redecode(self.decode, json);
-        let copy = InUse { json: json.clone(), object: object.clone(), was_read: AtomicBool::new(true) };
-        self.in_use.insert(key.clone(), Arc::new(copy), 1);
         object
     }
 
@@ -168,14 +206,14 @@ impl Store {
     }
 
     pub(super) fn peek(&self, key: &ObjectKey) -> Option<Object> {
-        self.objects.read().by_key.get_key_value(key).map(|(key, entry)| self.load(key, entry))
+        self.objects.read().by_key.get(key).map(Entry::load)
     }
 
     /// Returns the JSON of the object with this metadata, if that version is cached as JSON.
-    pub(super) fn json(&self, metadata: &ObjectMeta) -> Option<Arc<str>> {
+    pub(super) fn encoded(&self, metadata: &ObjectMeta) -> Option<Arc<Encoded>> {
         match self.objects.read().by_key.get(&ObjectKey::from_metadata(metadata))? {
-            Entry::Encoded { json, version: version @ 1.. } if *version == version_of(metadata) => {
-                Some(json.clone())
+            Entry::Encoded(encoded) if encoded.version != 0 && encoded.version == version_of(metadata) => {
+                Some(encoded.clone())
             }
             _ => None,
         }
@@ -212,7 +250,7 @@ impl Store {
         }
         let Contents { by_key, indexes } = &mut *self.objects.write();
         let mut postings = Postings::default();
-        by_key.iter().for_each(|(key, entry)| postings.update(key, &[], &indexer(&self.load(key, entry))));
+        by_key.iter().for_each(|(key, entry)| postings.update(key, &[], &indexer(&entry.load())));
         indexes.insert(name, (indexer, postings));
     }
 
@@ -246,8 +284,8 @@ impl Store {
     pub(super) fn add_handler(&self, handler: Handler) {
         let mut handlers = self.handlers.lock();
         let entries = self.objects.read().by_key.clone();
-        for (key, entry) in &entries {
-            handler(None, Some(&self.load(key, entry)));
+        for entry in entries.values() {
+            handler(None, Some(&entry.load()));
         }
         handlers.push(handler);
     }
@@ -272,7 +310,12 @@ impl Store {
             }
         };
         let entry = match self.form {
-            Form::Encoded => Entry::Encoded { json: json.into(), version: version_of(object.metadata()) },
+            Form::Encoded => Entry::Encoded(Arc::new(Encoded {
+                json: json.into(),
+                version: version_of(object.metadata()),
+                decode: self.decode,
+                shared: Mutex::default(),
+            })),
             Form::Decoded | Form::Discarded => Entry::Decoded(object.clone()),
         };
         Ok((object, entry))
@@ -298,7 +341,7 @@ impl Store {
             Some((_, entry)) => contents.by_key.insert(key.clone(), entry.clone()),
             None => contents.by_key.remove(&key),
         };
-        let old = old.map(|entry| self.load(&key, &entry));
+        let old = old.map(|entry| entry.load());
         let new = new.map(|(object, _)| object);
         for (indexer, postings) in contents.indexes.values_mut() {
             let [before, after] = [old.as_ref(), new].map(|object| object.map(&*indexer).unwrap_or_default());
@@ -371,6 +414,12 @@ impl Store {
         let mut changes = Vec::new();
         let mut contents = self.objects.write();
         for (key, new) in batch {
+            // Handles refer to the cached entry, so replacing it by an equal one would keep both in memory.
+            if let (Some(cached), Some((_, listed))) = (contents.by_key.get(&key), &new)
+                && cached.has_json_of(listed)
+            {
+                continue;
+            }
             changes.push([self.set(&mut contents, key, new.as_ref()), new.map(|(object, _)| object)]);
         }
         drop(contents);

@@ -369,5 +369,24 @@ async fn pods_are_whole_but_stay_decoded_only_while_they_are_read() {
     assert!(Arc::ptr_eq(&second, &pods.list()[0]));
     tokio::time::sleep(Duration::from_secs(21)).await;
     assert_eq!(Arc::strong_count(&second), 1);
+    assert!(Arc::ptr_eq(&second, &pods.lazy(&second)), "a handle shares the copy that a reader still holds");
+    assert!(Arc::ptr_eq(&second, &pods.list()[0]), "so does a later reader");
     assert_eq!(pods.list(), [second]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_relist_makes_no_second_copy_of_an_unchanged_pod() {
+    let pods = [json!({"metadata": {"name": "a", "namespace": "ns", "resourceVersion": "1"}})];
+    let script = Script::default()
+        .then(200, list(2, None, &pods))
+        .then(200, "")
+        .then(200, line("ERROR", &json!({"code": 410})))
+        .then(200, list(4, None, &pods));
+    let informers = script.informers();
+    let pods = informers.of::<Pod>();
+    pods.wait_for_version(2).await;
+    let held = pods.list().remove(0);
+    assert_eq!(pods.synced_version(), 2);
+    pods.wait_for_version(4).await;
+    assert!(Arc::ptr_eq(&held, &pods.list()[0]));
 }
