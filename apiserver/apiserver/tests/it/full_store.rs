@@ -124,6 +124,44 @@ async fn an_object_of_many_tiny_parts_counts_as_its_decoded_size_until_it_is_del
 }
 
 #[tokio::test]
+async fn every_volume_of_a_template_counts_but_an_ordinary_pod_stays_cheap() {
+    let api = Api::start().await;
+    api.with_namespace("app").await;
+    let used = async || space(&api).await["usedBytes"].as_u64().expect("a number");
+    let cost = async |path: &str, spec: Value| {
+        let before = used().await;
+        api.post(path, &json!({"metadata": {"name": "a"}, "spec": spec})).await.expect(201);
+        used().await - before
+    };
+    let mut spec = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "busybox:1"}]});
+    assert!(cost(PODS, spec.clone()).await < 16 << 10);
+
+    spec["volumes"] = (0..12).map(|index| json!({"name": format!("v{index}")})).collect();
+    let cron_job = json!({"schedule": "@daily", "jobTemplate": {"spec": {"template": {"spec": spec}}}});
+    // Decoded, the volumes take over 40 KiB, and the controller process may use twice an object's cost.
+    assert!(cost("/apis/batch/v1/namespaces/app/cronjobs", cron_job).await > 20 << 10);
+}
+
+#[tokio::test]
+async fn structure_counts_but_the_same_text_in_a_string_does_not() {
+    let api = Api::start().await;
+    api.with_namespace("app").await;
+    let used = async || space(&api).await["usedBytes"].as_u64().expect("a number");
+    let cost = async |path: &str, mut object: Value| {
+        let before = used().await;
+        object["metadata"]["generateName"] = json!("a-");
+        api.post(path, &object).await.expect(201);
+        used().await - before
+    };
+    let revisions = "/apis/apps/v1/namespaces/app/controllerrevisions";
+    let nested = json!(vec![json!([[[[{"a": 0}]]]]); 100]);
+    assert!(cost(revisions, json!({"revision": 1, "data": {"a": nested}})).await > 40_000);
+    assert!(cost(revisions, json!({"revision": 1, "data": {"a": nested.to_string()}})).await < 8000);
+    let finalizers: Vec<_> = (0..1000).map(|index| format!("a/{index}")).collect();
+    assert!(cost(MAPS, json!({"metadata": {"finalizers": finalizers}})).await > 48_000);
+}
+
+#[tokio::test]
 async fn large_objects_are_listed_and_deleted_a_few_at_a_time() {
     let api = Api::start().await;
     api.with_namespace("app").await;

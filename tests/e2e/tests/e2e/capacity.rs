@@ -1,5 +1,7 @@
 //! Masters with little memory are filled until they refuse, and then maintained and emptied (ADR 35).
 
+mod random_pods;
+
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,6 +30,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "capacity::gib_2_small_config_maps", run: || fill_and_empty(2048, &small_config_map()) },
     Scenario { name: "capacity::history_larger_than_memory", run: history_larger_than_memory },
     Scenario { name: "capacity::far_above_a_new_quota", run: far_above_a_new_quota },
+    Scenario { name: "capacity::random_pods", run: random_pods::fit_the_controller_process },
 ];
 
 const NAMESPACE: &str = "/api/v1/namespaces/full";
