@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use bytes::Bytes;
+use prost::Message;
 use sha2::{Digest, Sha256};
 use store_api::{AUTH_SETTING, EventKind, KeyValue, Revision, Setting, StoreLeaseId};
 use store_mvcc::{HistoryError, StoreLease, View};
@@ -57,7 +58,8 @@ pub fn import(file: &[u8], digest_required: bool) -> Result<Content, BackupError
     for (key, value) in bucket("key")? {
         let (revision, deleted) = take_revision(key).ok_or_else(|| damaged("malformed revision"))?;
         content.revision = content.revision.max(revision);
-        let kv = proto::decode_key_value(value).ok_or_else(|| damaged("malformed key-value pair"))?;
+        let kv =
+            proto::Record::decode(value).map_err(|_| damaged("malformed key-value pair"))?.into_key_value();
         if deleted {
             live.remove(&kv.key);
         } else if !kv.key.is_empty() {
@@ -72,11 +74,20 @@ pub fn import(file: &[u8], digest_required: bool) -> Result<Content, BackupError
         }
     }
     for (_, value) in bucket("lease")? {
-        let (id, ttl_seconds) = proto::decode_lease(value).ok_or_else(|| damaged("malformed lease"))?;
+        let proto::Lease { id, ttl_seconds } =
+            proto::Lease::decode(value).map_err(|_| damaged("malformed lease"))?;
         content.leases.push(StoreLease { id: StoreLeaseId(id), ttl_seconds: ttl_seconds.max(1) });
     }
     content.leases.sort_by_key(|lease| lease.id);
-    let mut auth = proto::Auth { enabled: false, users: bucket("authUsers")?, roles: bucket("authRoles")? };
+    let mut auth = proto::Auth::default();
+    for (messages, bucket_name) in [(&mut auth.users, "authUsers"), (&mut auth.roles, "authRoles")] {
+        for (name, message) in bucket(bucket_name)? {
+            if proto::name_of(message).as_deref() != Some(name) {
+                return Err(damaged("malformed user or role"));
+            }
+            messages.push(message.to_vec());
+        }
+    }
     let mut auth_revision = 0;
     for (name, value) in bucket("auth")? {
         match name {
@@ -86,10 +97,7 @@ pub fn import(file: &[u8], digest_required: bool) -> Result<Content, BackupError
         }
     }
     if auth != proto::Auth::default() {
-        let value = Bytes::from(proto::encode_auth(&auth));
-        if proto::decode_auth(&value).as_ref() != Some(&auth) {
-            return Err(damaged("malformed user or role"));
-        }
+        let value = Bytes::from(auth.encode_to_vec());
         // etcd's auth revision starts at 1, and a setting that exists has a version of at least 1.
         let version = auth_revision.saturating_sub(1).max(1);
         content.settings.push((AUTH_SETTING.to_owned(), Setting { version, value }));
@@ -119,7 +127,7 @@ pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, 
     let mut sub = (Revision(0), 0u64);
     for kv in &base {
         sub = if sub.0 == kv.mod_revision { (sub.0, sub.1 + 1) } else { (kv.mod_revision, 0) };
-        writer.put(&revision_key(kv.mod_revision, sub.1, false), &proto::encode_key_value(kv))?;
+        writer.put(&revision_key(kv.mod_revision, sub.1, false), &proto::Record::of(kv).encode_to_vec())?;
     }
     while let Some(last) = records.last() {
         from = last.revision.next();
@@ -128,13 +136,13 @@ pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, 
                 match event.kind {
                     EventKind::Put => {
                         let key = revision_key(record.revision, sub, false);
-                        writer.put(&key, &proto::encode_key_value(&event.kv))?;
+                        writer.put(&key, &proto::Record::of(&event.kv).encode_to_vec())?;
                     }
                     // etcd's compaction removes the tombstones at the compacted revision itself.
                     EventKind::Delete if record.revision == compacted => {}
                     EventKind::Delete => {
                         let key = revision_key(record.revision, sub, true);
-                        writer.put(&key, &proto::encode_tombstone(&event.kv.key))?;
+                        writer.put(&key, &proto::Record::tombstone(&event.kv.key).encode_to_vec())?;
                     }
                 }
             }
@@ -144,7 +152,8 @@ pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, 
     writer.end_bucket("key")?;
     for lease in view.leases() {
         let id = lease.id.0;
-        writer.put(&id.to_be_bytes(), &proto::encode_lease(id, lease.ttl_seconds))?;
+        writer
+            .put(&id.to_be_bytes(), &proto::Lease { id, ttl_seconds: lease.ttl_seconds }.encode_to_vec())?;
     }
     writer.end_bucket("lease")?;
     writer.end_bucket("members")?;
@@ -163,18 +172,18 @@ pub async fn export<W: Read + Write + Seek>(view: &View, out: W) -> Result<u64, 
 /// Writes the `auth`, `authRoles` and `authUsers` buckets.
 fn write_auth<W: Write + Seek>(setting: &Setting, writer: &mut Writer<W>) -> Result<(), BackupError> {
     let unreadable = || BackupError::Damaged("failed to decode the store's users and roles".to_owned());
-    let auth = proto::decode_auth(&setting.value).ok_or_else(unreadable)?;
+    let auth = proto::Auth::decode(&*setting.value).map_err(|_| unreadable())?;
     writer.put(b"authEnabled", &[u8::from(auth.enabled)])?;
     writer.put(b"authRevision", &(setting.version + 1).to_be_bytes())?;
     writer.end_bucket("auth")?;
-    for (name, role) in auth.roles {
-        writer.put(name, role)?;
+    for role in &auth.roles {
+        writer.put(&proto::name_of(role).ok_or_else(unreadable)?, role)?;
     }
     writer.end_bucket("authRoles")?;
-    for (name, user) in auth.users {
+    for user in &auth.users {
         // Always include options, even empty ones: etcd assumes that they are present when it changes a
         // password.
-        writer.put(name, &[user, &NO_OPTIONS].concat())?;
+        writer.put(&proto::name_of(user).ok_or_else(unreadable)?, &[&user[..], &NO_OPTIONS].concat())?;
     }
     writer.end_bucket("authUsers")?;
     Ok(())
