@@ -1,7 +1,7 @@
 //! Mirrors the leader lease into the Lease objects that upstream uses for leader election, so that `kubectl
 //! -n kube-system get lease` shows the holder.
 //!
-//! These objects are informational. The store elects the leader, and the fence rejects writes from a former
+//! Their specs are informational. The store elects the leader, and the fence rejects writes from a former
 //! holder. Renewal stops when the holder loses the leader lease or quorum.
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::framework::controller::{Plan, Runnable};
 const NAMESPACE: &str = "kube-system";
 /// The Lease names. All of them mirror the same leader lease.
 const NAMES: [&str; 3] = ["kube-controller-manager", "kube-scheduler", "xebec-leader"];
-/// The renewal interval. Nothing depends on these objects, and each write costs every master two pages of flash.
+/// The renewal interval. Nothing depends on the renewals, and each write costs every master two pages of flash.
 const RENEWAL: Duration = Duration::from_secs(60);
 /// The `leaseDurationSeconds` reported to readers.
 const DURATION_SECONDS: i32 = 90;

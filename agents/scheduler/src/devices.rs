@@ -1,7 +1,7 @@
 //! Dynamic resource allocation: chooses the devices of a pod's ResourceClaims. The upstream counterparts are the
 //! `DynamicResources` plugin and `k8s.io/dynamic-resource-allocation/structured`.
 //!
-//! Everything but `binder` is pure.
+//! Everything but `binder` and `journal` is pure.
 //!
 //! # Invariants
 //! - A device is never allocated twice. Each attempt counts the allocations in the cache, and those whose write may still
@@ -15,6 +15,7 @@ pub(crate) mod error;
 mod extended;
 pub(crate) mod filter;
 mod inventory;
+mod journal;
 mod request;
 mod result;
 #[cfg(test)]

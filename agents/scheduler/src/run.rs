@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use crate::algorithm::{Rotation, Unschedulable, schedule};
 use crate::cache::Assumed;
-use crate::devices::binder::{DeviceBinder, DeviceCaches};
+use crate::devices::binder::{DeviceBinder, DeviceCaches, ReserveError};
 use crate::devices::error::DeviceError;
 use crate::devices::filter::{Readiness, may_need_devices};
 use crate::event_handlers::{LeaderState, Queue, Queued, Sources};
@@ -146,7 +146,7 @@ async fn lead(caches: Caches, queues: QueueGroup, client: Client, held: HeldLeas
     tasks.spawn(writer.run());
     let recorder = Recorder::new(client.clone(), NAME, "");
     let mut scheduler = Scheduler {
-        devices: DeviceBinder::new(caches.devices.clone(), client.clone(), held.since_resource_version),
+        devices: DeviceBinder::new(caches.devices.clone(), client.clone()),
         caches,
         state,
         queue: queue.clone(),
@@ -261,9 +261,9 @@ impl Scheduler {
         pod: &Arc<Pod>,
         view: &mut ClusterView,
     ) -> Option<Result<String, Unschedulable>> {
-        let devices = match self.devices.view_for(pod) {
+        let devices = match Box::pin(self.devices.view_for(pod)).await {
             Ok(devices) => Arc::new(devices),
-            Err(DeviceError::Claim(ClaimError::NotCreated(_))) => return None,
+            Err(ReserveError::Device(DeviceError::Claim(ClaimError::NotCreated(_)))) => return None,
             Err(error) => return Some(Err(Unschedulable::everywhere(error.to_string(), view))),
         };
         view.devices = Some(devices.clone());

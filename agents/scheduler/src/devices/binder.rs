@@ -4,8 +4,7 @@
 //! awaited in the cache. A write that has failed may still take effect, so its devices stay taken until the claim has
 //! another version. Removing the finalizer brings that about.
 //!
-//! The status is only written over a version from the current term. So a new leader need not wait for older claims with
-//! the finalizer, which any tenant can create.
+//! The claim is entered in the [`journal`] before its status is written, so that the next scheduler waits for it too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +27,7 @@ use tokio::task::JoinSet;
 use super::error::DeviceError;
 use super::filter::{PodDevices, Readiness, readiness};
 use super::inventory::Inventory;
+use super::journal;
 use crate::event_handlers::{LeaderState, Sources};
 use crate::snapshot::NodeView;
 
@@ -86,23 +86,35 @@ impl From<kube::Error> for ReserveError {
 pub(crate) struct DeviceBinder {
     caches: DeviceCaches,
     client: Client,
-    /// The resourceVersion at which the term began.
-    term_start: u64,
+    /// Whether the claims in the previous scheduler's journal have been added to `unsettled`.
+    has_read_journal: bool,
     /// At most one for each claim.
     unsettled: Vec<Unsettled>,
     settling: JoinSet<()>,
 }
 
 impl DeviceBinder {
-    pub(crate) fn new(caches: DeviceCaches, client: Client, term_start: u64) -> DeviceBinder {
-        // The fence does not stop a scheduler that ran earlier in the same term.
-        let mut halfway = caches.claims.list();
-        halfway.retain(|claim| is_halfway(claim, term_start));
-        let unsettled =
-            halfway.iter().map(|claim| Unsettled { claim: claim.clone(), allocation: None }).collect();
-        let mut binder = DeviceBinder { caches, client, term_start, unsettled, settling: JoinSet::new() };
-        binder.settle(halfway);
-        binder
+    pub(crate) fn new(caches: DeviceCaches, client: Client) -> DeviceBinder {
+        DeviceBinder {
+            caches,
+            client,
+            has_read_journal: false,
+            unsettled: Vec::new(),
+            settling: JoinSet::new(),
+        }
+    }
+
+    /// Cancels the allocations that the previous scheduler may have sent.
+    async fn read_journal(&mut self) -> Result<(), kube::Error> {
+        let uids = journal::read(&self.client).await?;
+        let mut halfway = self.caches.claims.list();
+        halfway.retain(|claim| claim.metadata.uid.as_ref().is_some_and(|uid| uids.contains(uid)));
+        halfway.retain(|claim| claims::is_protected(claim) && claims::allocation(claim).is_none());
+        self.unsettled
+            .extend(halfway.iter().map(|claim| Unsettled { claim: claim.clone(), allocation: None }));
+        self.settle(halfway);
+        self.has_read_journal = true;
+        Ok(())
     }
 
     /// Removes the finalizers of unallocated claims in the background, unless the claims change otherwise.
@@ -124,11 +136,14 @@ impl DeviceBinder {
     }
 
     /// Takes the snapshot for an attempt.
-    pub(crate) fn view_for(&mut self, pod: &Arc<Pod>) -> Result<PodDevices, DeviceError> {
+    pub(crate) async fn view_for(&mut self, pod: &Arc<Pod>) -> Result<PodDevices, ReserveError> {
+        if !self.has_read_journal {
+            self.read_journal().await?;
+        }
         // This comes before the claims are listed, so an allocation that is dropped here is found there.
         self.unsettled.retain(|write| self.caches.is_current(&write.claim));
         let namespace = pod.namespace().unwrap_or_default();
-        let own = claims::claims_of(pod)?;
+        let own = claims::claims_of(pod).map_err(DeviceError::from)?;
         let inventory = || {
             let mut in_flight = Vec::new();
             for Unsettled { claim, allocation } in &self.unsettled {
@@ -144,7 +159,7 @@ impl DeviceBinder {
             Ok(Inventory::new(&self.caches.slices.list(), self.caches.rules.list(), allocated))
         };
         let find_claim = |name: &str| self.caches.claims.get(&ObjectKey::new(&namespace, name));
-        PodDevices::new(pod.clone(), find_claim, self.caches.classes.list(), inventory, env::now())
+        Ok(PodDevices::new(pod.clone(), find_claim, self.caches.classes.list(), inventory, env::now())?)
     }
 
     /// Allocates the claims of a pod for a feasible node, and reserves them.
@@ -182,11 +197,9 @@ impl DeviceBinder {
         if claim.metadata.uid.is_none() {
             claim = Arc::new(api(&self.client, &claim).create(&PostParams::default(), &claim).await?);
         }
-        if claims::is_protected(&claim) && !is_halfway(&claim, self.term_start) {
-            // Adding the finalizer anew gives the claim a version from this term.
-            let patch = claims::unprotect_patch(&claim);
-            claim = Arc::new(patch_metadata(&self.client, &claim, patch).await?);
-        }
+        let in_flight = self.unsettled.iter().map(|write| &write.claim).chain([&claim]);
+        let uids: Vec<String> = in_flight.filter_map(|claim| claim.uid()).collect();
+        journal::write(&self.client, &uids).await?;
         if !claims::is_protected(&claim) {
             let finalizers = [claim.finalizers(), &[FINALIZER.to_owned()]].concat();
             let patch =
@@ -231,15 +244,6 @@ impl DeviceBinder {
     }
 }
 
-/// Returns whether a scheduler of this term may send, or may have sent, an allocation for this version of a claim.
-fn is_halfway(claim: &ResourceClaim, term_start: u64) -> bool {
-    claims::is_protected(claim) && claims::allocation(claim).is_none() && version(claim) > term_start
-}
-
-fn version(object: &impl ResourceExt) -> u64 {
-    object.resource_version().and_then(|version| version.parse().ok()).unwrap_or(0)
-}
-
 fn api(client: &Client, claim: &ResourceClaim) -> Api<ResourceClaim> {
     Api::namespaced(client.clone(), &claim.namespace().unwrap_or_default())
 }
@@ -254,25 +258,7 @@ async fn patch_metadata(
 
 /// Returns an object once the cache has it, or a later version.
 async fn observed<K: Kind>(cache: &Informer<K>, object: Arc<K>) -> Arc<K> {
-    let written = version(&*object);
+    let written = object.resource_version().and_then(|version| version.parse().ok()).unwrap_or(0);
     cache.wait_for_version(written).await;
     object
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_finalizer_from_this_term_holds_up_allocation() {
-        let holds_up = |version: &str, finalizer: &str, status: Value| {
-            let claim = json!({"metadata": {"resourceVersion": version, "finalizers": [finalizer]}, "spec": {}, "status": status});
-            let claim: ResourceClaim = serde_json::from_value(claim).expect("a valid claim");
-            is_halfway(&claim, 10)
-        };
-        assert!(holds_up("11", FINALIZER, json!({})));
-        assert!(!holds_up("10", FINALIZER, json!({})));
-        assert!(!holds_up("11", "example.com/other", json!({})));
-        assert!(!holds_up("11", FINALIZER, json!({"allocation": {}})));
-    }
 }

@@ -30,7 +30,7 @@ fn status_of(pid: u32) -> String {
 }
 
 /// Waits until the master `parent` has a running controller process other than `previous`.
-fn controller_process(parent: u32, previous: u32) -> Result<u32> {
+pub(crate) fn controller_process(parent: u32, previous: u32) -> Result<u32> {
     eventually("a new controller process runs", TIMEOUT, || {
         running_controller_process(parent).filter(|pid| *pid != previous).context("none yet")
     })

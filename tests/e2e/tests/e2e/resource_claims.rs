@@ -9,6 +9,7 @@ use e2e::{Cluster, Kubectl, Scenario, eventually, note, upstream};
 use serde_json::{Value, json};
 use testbed::process::ChildGuard;
 
+use crate::controller_process::controller_process;
 use crate::fixtures::{
     TIMEOUT, create_namespace, expect_rejection, get, object, pod, shared_with, wait_for_event,
     wait_for_value,
@@ -17,6 +18,7 @@ use crate::fixtures::{
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "resource_claims::lifecycle", run: lifecycle },
     Scenario { name: "resource_claims::binding_conditions", run: binding_conditions },
+    Scenario { name: "resource_claims::scheduler_restart", run: scheduler_restart },
 ];
 pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "resource_claims::failovers", run: failovers },
@@ -67,6 +69,17 @@ fn wait_for_message(kubectl: &Kubectl, pod: &str, part: &str) -> Result<()> {
     })
 }
 
+/// Rejects updates of `resources` if the CEL expression `when` holds, until the policy binding `no` is deleted.
+fn deny_updates(kubectl: &Kubectl, resources: &[&str], when: &str) -> Result<()> {
+    const ADMISSION: &str = "admissionregistration.k8s.io/v1";
+    let rule = json!({"apiGroups": ["resource.k8s.io"], "apiVersions": ["*"], "operations": ["UPDATE"], "resources": resources});
+    let validation = json!({"expression": format!("!({when})"), "message": "not now"});
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]});
+    let binding = json!({"policyName": "no", "validationActions": ["Deny"]});
+    kubectl.apply(&object(ADMISSION, "ValidatingAdmissionPolicy", "no", policy))?;
+    kubectl.apply(&object(ADMISSION, "ValidatingAdmissionPolicyBinding", "no", binding)).map(drop)
+}
+
 fn lifecycle() -> Result<()> {
     let cluster = shared_with(ONE_OF_EACH)?;
     let kubectl = install(&cluster, "gpu")?;
@@ -75,16 +88,7 @@ fn lifecycle() -> Result<()> {
     wait_for_value(&kubectl, &["quota", "q"], ".status.used.*", "0")?;
 
     // An allocation that could not be written does not keep its device.
-    let rule = json!({"apiGroups": ["resource.k8s.io"], "apiVersions": ["*"], "operations": ["*"], "resources": ["resourceclaims/status"]});
-    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "false", "message": "not now"}]});
-    let binding = json!({"policyName": "no", "validationActions": ["Deny"]});
-    kubectl.apply(&object("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy", "no", policy))?;
-    kubectl.apply(&object(
-        "admissionregistration.k8s.io/v1",
-        "ValidatingAdmissionPolicyBinding",
-        "no",
-        binding,
-    ))?;
+    deny_updates(&kubectl, &["resourceclaims/status"], "true")?;
     kubectl.apply(&claimant("first", "none"))?;
     wait_for_message(&kubectl, "first", "not now")?;
     kubectl.ok(&["delete", "validatingadmissionpolicybinding", "no"])?;
@@ -133,6 +137,44 @@ fn binding_conditions() -> Result<()> {
     report("bad", "Broken")?;
     report("good", "Attached")?;
     wait_for_value(&kubectl, &["pod", "p"], ".spec.nodeName", NODE)
+}
+
+/// A scheduler that restarts within a term waits for the allocations that its predecessor has sent, but not for a
+/// tenant's claims that only look like them.
+fn scheduler_restart() -> Result<()> {
+    let cluster = shared_with(ONE_OF_EACH)?;
+    let (honest, hostile) = (install(&cluster, "honest")?, install(&cluster, "hostile")?);
+    publish(&honest, "honest", json!([{"name": "a"}, {"name": "b"}]))?;
+    publish(&hostile, "hostile", json!([{"name": "a"}]))?;
+    let restart_scheduler = || {
+        let master = cluster.pid("master-1")?;
+        let child = controller_process(master, 0)?;
+        ensure!(Command::new("kill").args(["-KILL", &child.to_string()]).status()?.success());
+        controller_process(master, child)
+    };
+    // One claim whose finalizer cannot be removed stands in for so many that it would take minutes.
+    let is_protected = "request.namespace == 'hostile' && has(oldObject.metadata.finalizers)";
+    deny_updates(&hostile, &["resourceclaims", "resourceclaims/status"], is_protected)?;
+    let metadata = json!({"name": "forged", "finalizers": ["resource.kubernetes.io/delete-protection"]});
+    let forged =
+        json!({"apiVersion": API, "kind": "ResourceClaim", "metadata": metadata, "spec": one_of("hostile")});
+    hostile.apply(&forged.to_string())?;
+    restart_scheduler()?;
+    honest.apply(&claimant("first", "none"))?;
+    wait_for_value(&honest, &["pod", "first"], ".spec.nodeName", NODE)?;
+
+    // The scheduler cannot tell this rejected allocation from one that is still on its way.
+    hostile.apply(&claimant("unsettled", "none"))?;
+    eventually("the claim has its finalizer", TIMEOUT, || {
+        let finalizers = get(&hostile, &["resourceclaims"], ".items[*].metadata.finalizers[*]")?;
+        ensure!(finalizers.split_whitespace().count() == 2, "{finalizers}");
+        Ok(())
+    })?;
+    restart_scheduler()?;
+    honest.apply(&claimant("second", "none"))?;
+    wait_for_message(&honest, "second", "is in the process of being allocated")?;
+    hostile.ok(&["delete", "validatingadmissionpolicybinding", "no"])?;
+    wait_for_value(&honest, &["pod", "second"], ".spec.nodeName", NODE)
 }
 
 /// Fails if two claims have one device at any point of a watch. Returns the number of allocations.
