@@ -19,10 +19,14 @@ use tokio::time::Instant;
 use crate::request::query::Query;
 use crate::response;
 
-/// Maximum time for a linearizable read before the server is reported as not ready.
-const QUORUM_TIMEOUT: Duration = Duration::from_millis(800);
-/// Upper limit of that time for distant masters, where it follows the election timeout.
-const DISTANT_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for a linearizable read before the server is reported as not ready. It is the default of upstream's
+/// `--etcd-readycheck-timeout`.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// That read is abandoned earlier if no master has been seen with the leader lease for this time, or for one election
+/// timeout if that is longer. Load balancers then notice a lost quorum early, but keep a master that is only slow.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(800);
+/// The interval at which a slow read looks at the leader lease.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which the result of a quorum probe is cached.
 const QUORUM_MAX_AGE: Duration = Duration::from_millis(800);
 
@@ -31,8 +35,8 @@ const QUORUM_MAX_AGE: Duration = Duration::from_millis(800);
 pub(crate) enum CheckError {
     #[error(transparent)]
     Store(ReadError),
-    #[error("no quorum: linearizable read timed out")]
-    NoQuorum,
+    #[error("no quorum: a linearizable read timed out, and no master is known to hold the leader lease")]
+    NoLeader,
     #[error("no quorum: a majority of the masters does not respond")]
     CutOff,
     #[error("{0}")]
@@ -45,7 +49,7 @@ pub(crate) enum CheckError {
 pub(crate) struct Readiness {
     store: StoreHandle,
     jobs: Health,
-    quorum_timeout: Duration,
+    leaderless_timeout: Duration,
     bootstrapped: AtomicBool,
     /// Time and result of the last quorum probe. The lock makes concurrent callers share one probe.
     quorum: Mutex<Option<(Instant, Result<(), CheckError>)>>,
@@ -54,11 +58,11 @@ pub(crate) struct Readiness {
 impl Readiness {
     pub(crate) fn new(store: StoreHandle, jobs: Health) -> Readiness {
         let election_timeout = Duration::from_millis(store.status().election_millis.into());
-        let quorum_timeout = election_timeout.clamp(QUORUM_TIMEOUT, DISTANT_QUORUM_TIMEOUT);
+        let leaderless_timeout = election_timeout.max(LEADERLESS_TIMEOUT);
         Readiness {
             store,
             jobs,
-            quorum_timeout,
+            leaderless_timeout,
             bootstrapped: AtomicBool::new(false),
             quorum: Mutex::new(None),
         }
@@ -75,14 +79,24 @@ impl Readiness {
         {
             return result.clone();
         }
-        let probe = self.store.barrier(Consistency::Linearizable, self.quorum_timeout);
-        let result = match tokio::time::timeout(self.quorum_timeout, probe).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(CheckError::Store(error)),
-            Err(_) => Err(CheckError::NoQuorum),
+        let result = tokio::select! {
+            biased;
+            read = self.store.barrier(Consistency::Linearizable, READ_TIMEOUT) => read.map(drop).map_err(CheckError::Store),
+            () = self.until_leaderless() => Err(CheckError::NoLeader),
         };
         *cached = Some((Instant::now(), result.clone()));
         result
+    }
+
+    /// Completes once no master has been seen with the leader lease for [`LEADERLESS_TIMEOUT`].
+    async fn until_leaderless(&self) {
+        let mut seen_at = Instant::now();
+        while seen_at.elapsed() < self.leaderless_timeout {
+            tokio::time::sleep(LEASE_POLL_INTERVAL).await;
+            if self.store.leader_lease().is_some_and(|lease| !lease.remaining.is_zero()) {
+                seen_at = Instant::now();
+            }
+        }
     }
 
     /// Returns the jobs that `probe` covers, each under the name of its check.

@@ -56,7 +56,7 @@ pub struct LeaderLease {
     pub since_revision: Revision,
     /// Whether this member is the holder.
     pub is_self: bool,
-    /// The time remaining on the lease. Zero on other members, which know only who the leader is.
+    /// The time remaining on the lease. Other members report what the holder announced in its last heartbeat.
     pub remaining: Duration,
     /// The expiry as a wall-clock time. Used only for display and for Lease objects.
     pub expires_at: SystemTime,

@@ -1,8 +1,32 @@
 //! The health endpoints under upstream's check names.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use component_base::{Health, Impact, Job};
+use store_api::StoreHandle;
 
 use crate::api::Api;
+use crate::store::TestStore;
+
+#[tokio::test]
+async fn a_read_may_take_two_seconds_while_a_master_holds_the_lease() {
+    let store = Arc::new(TestStore::new());
+    let api = Api::start_on(StoreHandle::new(store.clone()), None, None).await;
+    tokio::time::pause();
+    for (millis, code) in [(1900, 200), (2100, 500)] {
+        // The result of the previous probe must expire.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        store.has_quorum.store(false, Ordering::Relaxed);
+        let slow_read = async {
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            store.has_quorum.store(true, Ordering::Relaxed);
+        };
+        let (reply, ()) = tokio::join!(api.get("/readyz/store"), slow_read);
+        assert_eq!(reply.code, code, "after {millis} ms");
+    }
+}
 
 #[tokio::test]
 async fn checks_can_be_requested_and_excluded_by_name() {

@@ -24,6 +24,8 @@ const QUEUE_MAX: usize = 4096;
 pub(crate) enum RoundError {
     #[error("no leader is known")]
     NoLeader,
+    #[error("timed out waiting for the leader to confirm the read")]
+    TimedOut,
     #[error("member {0} is not the leader")]
     NotLeader(String),
     #[error("leader {leader}: {error}")]
@@ -83,7 +85,7 @@ impl<E: Env> ReadBarrier<E> {
     }
 
     async fn linearize(&self, deadline: Deadline<E>) -> Result<(), ReadError> {
-        let mut last_error = RoundError::NoLeader;
+        let mut last_error = RoundError::TimedOut;
         loop {
             let (sender, receiver) = oneshot::channel();
             match deadline.limit(self.reads.send(sender)).await {
