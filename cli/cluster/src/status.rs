@@ -4,10 +4,11 @@
 mod nodes;
 pub mod verdict;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use component_base::env;
 use component_base::health;
 use endpoints::leader::Leader;
@@ -16,6 +17,7 @@ use endpoints::status::Replica;
 use futures::StreamExt;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
+use http::StatusCode;
 use jiff::Timestamp;
 use rest::agreement::{Progress, STUCK_AFTER, Sample, divergence};
 use serde::Serialize;
@@ -25,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::bootstrap::endpoint::Endpoint;
 use crate::bootstrap::host_certificates::CertificateStatus;
 use crate::bootstrap::local_cluster::ClusterDir;
-use crate::clients::admin::{Admin, HistoryStart, Masters};
+use crate::clients::admin::{Admin, HistoryStart, Masters, Refusal};
 use crate::clients::backups::{BACKUP_STATUS_PATH, BackupStatus};
 use crate::clients::certificates::{self, CERTIFICATES_PATH};
 use crate::files;
@@ -139,9 +141,9 @@ pub struct MasterReport {
     /// Its certificates that are invalid or expire within 30 days.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<CertificateStatus>,
-    /// Why its certificates could not be checked, although it reported its status.
-    #[serde(rename = "certificatesError", skip_serializing_if = "Option::is_none")]
-    pub certificates_error: Option<String>,
+    /// Why its `backups`, `certificates`, `settings` or `version` could not be checked.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unchecked: BTreeMap<&'static str, String>,
     /// The health of its background jobs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tasks: Vec<health::Report>,
@@ -151,6 +153,21 @@ pub struct MasterReport {
     /// The name and URL of each member that it knows.
     #[serde(skip)]
     pub membership: Vec<(String, String)>,
+}
+
+impl MasterReport {
+    /// Returns the answer to a query about `subject`, or records why there is none. It is no fault if the user is not an
+    /// administrator, or if the master lacks the endpoint, as an older release may.
+    fn check<T>(&mut self, subject: &'static str, answer: Result<T>) -> Option<T> {
+        let is_expected =
+            |error: &Refusal| matches!(error.status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
+        if let Err(error) = &answer
+            && !error.downcast_ref().is_some_and(is_expected)
+        {
+            self.unchecked.insert(subject, format!("{error:#}"));
+        }
+        answer.ok()
+    }
 }
 
 /// The leader lease, as its holder reports it.
@@ -251,11 +268,16 @@ async fn survey(cluster_dir: Option<&ClusterDir>, masters: &Masters, admin: &Adm
     };
     let queries = masters.urls.iter().map(async |(name, url)| {
         // The check of the certificates reads files that may hang, so no other query waits for it.
-        let check = timeout_at(deadline, certificate_problems(admin, url));
+        let request = &certificates::Request::Status;
+        let check =
+            timeout_at(deadline, admin.post_json::<certificates::Report>(url, CERTIFICATES_PATH, request));
         let ((mut member, lease), checked) = tokio::join!(query(name, url), check);
-        match checked.context("no response in time").flatten() {
-            Ok(problems) => member.certificates = problems,
-            Err(error) => member.certificates_error = member.replica.is_some().then(|| error.to_string()),
+        if member.replica.is_some()
+            && let Some(report) =
+                member.check("certificates", checked.context("no response in time").flatten())
+        {
+            member.certificates = report.certificates;
+            member.certificates.retain(|certificate| certificate.problem.is_some());
         }
         (member, lease)
     });
@@ -319,17 +341,6 @@ async fn find_disagreements(admin: &Admin, members: &[MasterReport]) -> Vec<Stri
     problems
 }
 
-/// Asks a master which of its certificates have a problem. Returns none to a user who is not an administrator.
-async fn certificate_problems(admin: &Admin, url: &str) -> Result<Vec<CertificateStatus>> {
-    let reply = admin.post(url, CERTIFICATES_PATH, &certificates::Request::Status).await?;
-    if reply.status == http::StatusCode::FORBIDDEN {
-        return Ok(Vec::new());
-    }
-    ensure!(reply.status.is_success(), "{}: {}", reply.status, reply.message());
-    let report: certificates::Report = serde_json::from_slice(&reply.body)?;
-    Ok(report.certificates.into_iter().filter(|certificate| certificate.problem.is_some()).collect())
-}
-
 async fn query_master(
     cluster_dir: Option<&ClusterDir>,
     admin: &Admin,
@@ -344,26 +355,27 @@ async fn query_master(
         MasterReport { name: name.to_owned(), address: url.to_owned(), pid, ..MasterReport::default() };
     let mut has_responded = false;
     let query = async {
-        // Readiness comes first because it waits for an election in progress.
+        // The version needs neither the store nor a disk, so it tells a slow master from one that is gone.
+        let version = admin.version(url).await;
+        has_responded = version.is_ok();
+        // Readiness precedes the status because it waits for an election in progress.
         let failed_checks = admin.failed_checks(url).await?;
         has_responded = true;
         let backups = admin.post_json(url, BACKUP_STATUS_PATH, &());
-        let (status, leader, version, backups, announcement) = tokio::join!(
-            admin.status(url),
-            admin.leader(url),
-            admin.version(url),
-            backups,
-            admin.announcement(url)
-        );
-        if let Ok(response) = announcement {
+        let (status, leader, backups, announcement) =
+            tokio::join!(admin.status(url), admin.leader(url), backups, admin.announcement(url));
+        if let Some(response) = member.check("settings", announcement) {
             member.cluster_id = Some(response.announcement.cluster.id);
             member.endpoint = response.endpoint;
             member.history = response.history;
         }
-        member.version = version.ok();
-        member.backups = backups.ok();
-        let is_standby = status.is_err() && failed_checks.is_some() && member.cluster_id.is_some();
-        let status = if is_standby { None } else { Some(status?) };
+        if status.is_err() && failed_checks.is_some() && member.cluster_id.is_some() {
+            // A standby master answers only the query for its announcement.
+            return Ok((failed_checks, None, None));
+        }
+        let status = Some(status?);
+        member.version = member.check("version", version);
+        member.backups = member.check("backups", backups);
         anyhow::Ok((failed_checks, status, leader.ok()))
     };
     let outcome = timeout_at(deadline, query).await;

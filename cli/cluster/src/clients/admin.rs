@@ -83,6 +83,23 @@ pub struct HistoryStart {
     pub time: Option<Timestamp>,
 }
 
+/// A master's response with a status other than 2xx.
+#[derive(Debug, thiserror::Error)]
+#[error("{status}: {message}")]
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    message: String,
+}
+
+/// Decodes the body of a successful response. Fails with a [`Refusal`] for any other.
+fn decode<T: DeserializeOwned>(reply: &Reply) -> Result<T> {
+    if !reply.status.is_success() {
+        let message = reply.json()["message"].as_str().map_or_else(|| reply.text(), str::to_owned);
+        bail!(Refusal { status: reply.status, message });
+    }
+    Ok(serde_json::from_slice(&reply.body)?)
+}
+
 enum Credentials {
     AdminCertificate(ClientTls),
     /// A client for each master.
@@ -136,9 +153,7 @@ impl Admin {
     }
 
     async fn get_json<T: DeserializeOwned>(&self, url: &str, path: &str) -> Result<T> {
-        let reply = self.get(url, path).await?;
-        ensure!(reply.status.is_success(), "{}", reply.text());
-        Ok(serde_json::from_slice(&reply.body)?)
+        decode(&self.get(url, path).await?)
     }
 
     /// Tries each master in order and returns the first response.
@@ -181,9 +196,8 @@ impl Admin {
 
     /// Asks the master at `url` how far back the history reaches.
     pub async fn history_start(&self, url: &str) -> Result<HistoryStart> {
-        let reply = self.get(url, "/xebec/v1/changes?sinceOnly=true&oldest=true").await?;
-        ensure!(reply.status.is_success(), "{url} responded with {}", reply.status);
-        Ok(HistoryStart::deserialize(&reply.json()["oldest"])?)
+        let feed: Value = self.get_json(url, "/xebec/v1/changes?sinceOnly=true&oldest=true").await?;
+        Ok(HistoryStart::deserialize(&feed["oldest"])?)
     }
 
     /// Asks the master at `url` whether it is ready, and returns its failed checks if it is not.
@@ -223,7 +237,7 @@ impl Admin {
 
     /// Returns the version of the master at `url`, such as `v1.36.0+xebec.0.2.0`.
     pub async fn version(&self, url: &str) -> Result<String> {
-        let info = self.get(url, "/version").await?.json();
+        let info: Value = self.get_json(url, "/version").await?;
         Ok(info["gitVersion"].as_str().context("the response has no gitVersion")?.to_owned())
     }
 
@@ -240,9 +254,7 @@ impl Admin {
         path: &str,
         request: &impl Serialize,
     ) -> Result<T> {
-        let reply = self.post(url, path, request).await?;
-        ensure!(reply.status.is_success(), "{}: {}", reply.status, reply.message());
-        Ok(serde_json::from_slice(&reply.body)?)
+        decode(&self.post(url, path, request).await?)
     }
 
     /// Lists all Nodes through the master at `url`.
@@ -250,9 +262,7 @@ impl Admin {
         let (mut nodes, mut token) = (Vec::new(), String::new());
         loop {
             let path = format!("/api/v1/nodes?limit={NODES_PER_PAGE}&continue={token}");
-            let reply = self.get(url, &path).await?;
-            let mut page = reply.json();
-            ensure!(reply.status.is_success(), "failed to list nodes: {}", page["message"]);
+            let mut page: Value = self.get_json(url, &path).await.context("failed to list nodes")?;
             if let Some(items) = page.get_mut("items").and_then(Value::as_array_mut) {
                 nodes.append(items);
             }

@@ -124,6 +124,11 @@ pub fn warnings(report: &Report) -> Vec<String> {
     }
     warnings.extend(members.iter().filter_map(recovery_key_warning));
     warnings.extend(members.iter().filter_map(certificate_warning));
+    for MasterReport { name, unchecked, .. } in members.iter().filter(|member| member.replica.is_some()) {
+        warnings.extend(unchecked.iter().map(|(subject, error)| {
+            format!("cannot check the {subject} of {name}: {error}; if this persists, check that master's log, load and disk")
+        }));
+    }
     let nodes = report.nodes.iter().flatten().filter(|node| node.ready);
     let lines = nodes.flat_map(|node| node.warnings.iter().map(|line| format!("node {}: {line}", node.name)));
     warnings.extend(abridge(lines.collect()));
@@ -197,14 +202,9 @@ fn recovery_key_warning(member: &MasterReport) -> Option<String> {
     })
 }
 
-/// Names the certificate of a master that expires first, among those with a problem, or says that none was checked.
+/// Names the certificate of a master that expires first, among those with a problem.
 fn certificate_warning(member: &MasterReport) -> Option<String> {
     let name = &member.name;
-    if let Some(error) = &member.certificates_error {
-        return Some(format!(
-            "cannot check the certificates of {name}: {error}; if its disk responds, run `xebec certs check` on it"
-        ));
-    }
     let first = member.certificates.iter().min_by_key(|certificate| certificate.expires)?;
     let until = first.expires.map(|end| format!(", valid until {}", end.strftime("%F"))).unwrap_or_default();
     let others = match member.certificates.len() - 1 {

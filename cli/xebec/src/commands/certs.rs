@@ -1,8 +1,10 @@
 //! `xebec certs`: checks and replaces the certificates and CAs. The upstream counterparts are `kubeadm certs` and
 //! `k3s certificate`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
@@ -99,6 +101,19 @@ async fn rotate_token_key(rotate: &Rotate) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Names `dir` on stderr unless the returned guard is dropped within three seconds. A read from a failing disk can block
+/// for ever, and cannot be canceled.
+fn warn_while_blocked(dir: &Path) -> mpsc::Sender<()> {
+    let (guard, dropped) = mpsc::channel();
+    let notice = format!("still waiting for the certificates in {}; check that disk", dir.display());
+    std::thread::spawn(move || {
+        if dropped.recv_timeout(Duration::from_secs(3)) == Err(RecvTimeoutError::Timeout) {
+            ctl::terminal::notice(&notice);
+        }
+    });
+    guard
+}
+
 /// Prints the state of the certificates, after replacing them if `reissue` is set.
 async fn list(common: &AdminArgs, reissue: bool) -> Result<ExitCode> {
     // The name of the master is empty for this host's files.
@@ -107,6 +122,7 @@ async fn list(common: &AdminArgs, reissue: bool) -> Result<ExitCode> {
     let mut has_old_token_keys = false;
     let masters = common.cluster.masters().await?;
     if let Some(dir) = common.cluster.local_dir() {
+        let _reading = warn_while_blocked(&dir);
         let (host, now) = (HostCertificates::load(&dir)?, OffsetDateTime::now_utc());
         if reissue {
             host.reissue(now)?;

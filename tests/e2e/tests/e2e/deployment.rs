@@ -433,6 +433,8 @@ fn damaged_certificate_is_reported(host: &Machine) -> Result<()> {
     let status = host.run("xebec status")?;
     ensure!(status.out.contains("cannot check the certificates of a: no response in time"), "{status:?}");
     ensure!(!status.out.contains("could not be listed"), "{status:?}");
+    let check = host.run("timeout 5 xebec certs check")?;
+    ensure!(check.err.contains("still waiting for the certificates in"), "{check:?}");
     Ok(fs::rename(&saved, &certificate)?)
 }
 
