@@ -102,6 +102,7 @@ impl Plan {
 /// Fails, with the remedy, unless all hosts have the same usable build and every server may change to it.
 pub fn upgrade(servers: &[Server], holder: &str, own: &Build, batch: NonZeroUsize) -> Result<Plan> {
     let target = installed_build(servers)?.unwrap_or(own).clone();
+    check_feature_level(servers, &target)?;
     let mut is_downgrade = false;
     for server in servers {
         if let Some(state) = &server.state {
@@ -192,13 +193,19 @@ fn check_skew(server: &Server, state: &State, target: &Build) -> Result<()> {
         "{server} runs {}, which is too far from {target}; change by one minor release at a time",
         state.running
     );
-    if let Some(level) = state.feature_level {
+    Ok(())
+}
+
+/// The store uses a level only once all masters allow it, so an interrupted `--finalize` can still be rolled back.
+fn check_feature_level(servers: &[Server], target: &Build) -> Result<()> {
+    let masters = servers.iter().filter_map(|server| server.state.as_ref());
+    let lowest = masters.filter_map(|state| Some((state.feature_level?, &state.running))).min();
+    if let Some((level, running)) = lowest {
         ensure!(
             level <= target.feature_level,
-            "{server} is at feature level {level}, but {target} supports only {}; to go back, restore the backup \
-             that `xebec upgrade --finalize` took, or else install {} again",
-            target.feature_level,
-            state.running
+            "the cluster is at feature level {level}, but {target} supports only {}; to go back, restore the backup \
+             that `xebec upgrade --finalize` took, or else install {running} again",
+            target.feature_level
         );
     }
     Ok(())

@@ -97,6 +97,9 @@ fn the_feature_level_rises_only_after_the_upgrade_and_ends_rollbacks() {
     assert_eq!(describe(finalize(&cluster("0.4.0", "0.4.0"), "b")), "");
 
     let mut servers = cluster("0.5.0", "0.4.0");
-    state(&mut servers[0]).feature_level = Some(4);
+    for master in 0..3 {
+        assert_eq!(order(&servers), "w xy z b c a", "{master} masters are finalized");
+        state(&mut servers[master]).feature_level = Some(4);
+    }
     assert!(order(&servers).contains("restore the backup"));
 }
