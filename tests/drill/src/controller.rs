@@ -145,12 +145,17 @@ async fn run_seeds(
         campaign.remark(print, format!("omitting the fault {name}: {lack}"));
     }
 
-    let plan =
-        |seed| if options.inject.is_empty() { planner.plan(&nemeses, seed) } else { options.inject.clone() };
+    let start = |seed| {
+        let (faults, focus) = if options.inject.is_empty() {
+            (planner.plan(&nemeses, seed), plan::focus(&nemeses, seed))
+        } else {
+            (options.inject.clone(), None)
+        };
+        Box::pin(run_seed(options, &baseline, seed, faults, focus))
+    };
     let mut seeds: Vec<u64> = (0..options.seeds).map(|offset| options.seed.wrapping_add(offset)).collect();
     while !seeds.is_empty() && !matches!(campaign.verdict, Verdict::Violation { .. }) {
-        let mut running =
-            trials(options, Some(&baseline), seeds.clone().into_iter().map(|seed| (seed, plan(seed))));
+        let mut running = stream::iter(seeds.clone()).map(&start).buffer_unordered(options.jobs);
         while let Some(trial) = running.try_next().await? {
             let (seed, verdict) = (trial.run.seed, trial.run.verdict());
             print(&format!("seed {seed}: {} ({})", verdict.name(), count_faults(trial.injected.iter())));
@@ -181,6 +186,34 @@ async fn run_seeds(
             .remark(print, format!("seeds passed: {} ({})", campaign.trials.len(), count_faults(injected)));
     }
     Ok(())
+}
+
+/// Runs the faults of a seed, and then again those of the kind `focus` that were skipped, because no later seed targets
+/// their requests. Returns the run that did not pass. If all pass, it returns the first, and only its `injected` also
+/// covers the others.
+async fn run_seed(
+    options: &Options,
+    baseline: &Baseline,
+    seed: u64,
+    mut faults: Vec<Fault>,
+    focus: Option<Nemesis>,
+) -> Result<Trial> {
+    let mut first = Box::pin(trial::run(options, Some(baseline), seed, faults.clone())).await?;
+    let mut skipped = std::mem::take(&mut first.skipped);
+    loop {
+        skipped.retain(|fault| Some(fault.nemesis()) == focus);
+        // If a run has skipped all of its faults, a repetition would too.
+        if !first.run.verdict().is_pass() || skipped.is_empty() || skipped.len() == faults.len() {
+            return Ok(first);
+        }
+        faults = skipped;
+        let next = Box::pin(trial::run(options, Some(baseline), seed, faults.clone())).await?;
+        if !next.run.verdict().is_pass() {
+            return Ok(next);
+        }
+        first.injected.extend(next.injected);
+        skipped = next.skipped;
+    }
 }
 
 /// Runs each seed with its faults, several at a time. Dropping the stream ends them.

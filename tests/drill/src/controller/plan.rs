@@ -316,8 +316,7 @@ impl Planner<'_> {
 
     pub(super) fn plan(&self, nemeses: &[Nemesis], seed: u64) -> Vec<Fault> {
         let mut random = StdRng::seed_from_u64(seed);
-        let Some(turn) = seed.wrapping_sub(1).checked_rem(nemeses.len() as u64) else { return Vec::new() };
-        let focus = nemeses[turn as usize];
+        let Some(focus) = focus(nemeses, seed) else { return Vec::new() };
         let count = if focus.is_lasting() { FOCUSED_LASTING } else { FOCUSED_BRIEF };
         // Random draws would hit some sites several times and others never, so each turn continues the previous one.
         let (sites, earlier_turns) = (self.sites(focus), seed.wrapping_sub(1) as usize / nemeses.len());
@@ -379,6 +378,12 @@ impl Planner<'_> {
         }
         Some(fault)
     }
+}
+
+/// Returns the kind whose sites a seed works through.
+pub(super) fn focus(nemeses: &[Nemesis], seed: u64) -> Option<Nemesis> {
+    let turn = seed.wrapping_sub(1).checked_rem(nemeses.len() as u64)?;
+    Some(nemeses[turn as usize])
 }
 
 /// Returns the smaller plans to try, in rounds: none or each fault alone, and then all but one.

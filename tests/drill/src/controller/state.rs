@@ -28,6 +28,8 @@ pub(super) struct State {
     /// The faults that have not begun, each with the number of requests that it has let pass.
     pending: Vec<(Fault, usize)>,
     pub(super) injected: Vec<Fault>,
+    /// The faults whose request came during another fault. They stay pending, and may still hit a later request.
+    pub(super) skipped: Vec<Fault>,
     pub(super) lasting: Option<Lasting>,
     /// The number of steps that have begun.
     pub(super) step: usize,
@@ -59,8 +61,11 @@ impl State {
         for (index, (fault, passed)) in self.pending.iter_mut().enumerate() {
             if fault.matches(request) {
                 *passed += 1;
-                if *passed > fault.skip && (can_last || !fault.nemesis().is_lasting()) {
-                    due.get_or_insert(index);
+                let may_begin = due.is_none() && (can_last || !fault.nemesis().is_lasting());
+                if *passed > fault.skip && may_begin {
+                    due = Some(index);
+                } else if *passed == fault.skip + 1 {
+                    self.skipped.push(fault.clone());
                 }
             }
         }

@@ -55,6 +55,8 @@ pub struct Trial {
     pub run: Run,
     /// The faults that began. Others of its plan found no matching request.
     pub injected: Vec<Fault>,
+    /// The faults that missed their request, because another fault was in progress.
+    pub(super) skipped: Vec<Fault>,
     pub(crate) duration: Duration,
     pub(crate) trace: Trace,
     /// The end of the controller's output.
@@ -124,6 +126,7 @@ pub(super) async fn run(
         masked_replay: mask_command(&replay),
         run: Run { name, system, seed, replay, history, findings },
         injected: state.injected.clone(),
+        skipped: state.skipped.clone(),
         duration: bed.since(0),
         trace: state.trace.clone(),
         log: tail(&bed.log(), LOG_LINES),
