@@ -50,6 +50,21 @@ pub fn is_zero(value: &Value) -> bool {
     }
 }
 
+/// Formats a value as Go's `%v` does.
+pub fn go_text(value: &Value) -> String {
+    match value {
+        Value::Null => "<nil>".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => format!("[{}]", items.iter().map(go_text).collect::<Vec<_>>().join(" ")),
+        Value::Object(fields) => {
+            let fields: Vec<_> =
+                fields.iter().map(|(name, value)| format!("{name}:{}", go_text(value))).collect();
+            format!("map[{}]", fields.join(" "))
+        }
+        _ => value.to_string(),
+    }
+}
+
 /// Returns whether the Ready condition of a Pod or a Node is `True`.
 pub fn is_ready(object: &Value) -> bool {
     items(&object["status"]["conditions"]).iter().any(|it| it["type"] == "Ready" && it["status"] == "True")

@@ -8,7 +8,7 @@ pub(crate) mod template;
 pub(crate) mod yaml;
 
 use anyhow::{Context, Result, bail, ensure};
-use apimachinery::json::{items, text};
+use apimachinery::json::{go_text, items, text};
 use clap::ValueEnum;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -163,21 +163,6 @@ pub(crate) fn title(object: &Value) -> String {
     let group = text(&object["apiVersion"]).split_once('/').map(|(group, _)| format!(".{group}"));
     let name = object["metadata"]["name"].as_str().unwrap_or(text(&object["name"]));
     format!("{}{}/{name}", text(&object["kind"]).to_lowercase(), group.unwrap_or_default())
-}
-
-/// Formats a value as Go's `%v` does.
-pub(crate) fn go_text(value: &Value) -> String {
-    match value {
-        Value::Null => "<nil>".to_owned(),
-        Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", items.iter().map(go_text).collect::<Vec<_>>().join(" ")),
-        Value::Object(fields) => {
-            let fields: Vec<_> =
-                fields.iter().map(|(name, value)| format!("{name}:{}", go_text(value))).collect();
-            format!("map[{}]", fields.join(" "))
-        }
-        _ => value.to_string(),
-    }
 }
 
 /// Adds the escapes of Go's encoder to JSON text, and those that `also` selects. It must select only characters that

@@ -1,6 +1,7 @@
 //! The `patch` verb: JSON patch, JSON merge patch, strategic merge patch and server-side apply.
 
 use admission::Operation;
+use apimachinery::json::go_text;
 use apimachinery::patch::{apply, json_patch, merge_patch, strategic};
 use apimachinery::{ApiError, FieldError, FieldErrors, GroupKind, GroupVersionKind, Path, object, time};
 use axum::body::Body;
@@ -149,7 +150,7 @@ impl Patch {
     ) -> Result<(), ApiError> {
         decode::check(resource, kind, new, &[], &|new, reason| {
             let shown = match self {
-                Patch::Strategic(patch) => go_format(patch),
+                Patch::Strategic(patch) => go_text(patch),
                 _ => new.to_string(),
             };
             invalid_patch(shown, reason)
@@ -191,21 +192,6 @@ impl Patch {
 fn invalid_patch(shown: String, reason: String) -> ApiError {
     let errors = FieldErrors::from_iter([FieldError::invalid(&Path::new("patch"), shown, reason)]);
     ApiError::invalid(&GroupKind::new("", ""), "", &errors)
-}
-
-/// Formats a value like Go's `%v`.
-fn go_format(value: &Value) -> String {
-    match value {
-        Value::Null => "<nil>".to_owned(),
-        Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", items.iter().map(go_format).collect::<Vec<_>>().join(" ")),
-        Value::Object(fields) => {
-            let fields: Vec<String> =
-                fields.iter().map(|(name, value)| format!("{name}:{}", go_format(value))).collect();
-            format!("map[{}]", fields.join(" "))
-        }
-        other => other.to_string(),
-    }
 }
 
 pub(crate) async fn patch(resource: &ResourceRequest<'_>, part: UpdatePart, body: Body) -> HandlerResult {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
-use apimachinery::json::{fields, items, text};
+use apimachinery::json::{fields, go_text, items, text};
 use clap::{Args, Subcommand};
 use http::Method;
 use rest::JSON;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::kubeconfig::ConnectionArgs;
 use crate::printers::table::TableWriter;
-use crate::printers::{Printer, go_text, rules};
+use crate::printers::{Printer, rules};
 use crate::session::Session;
 use crate::terminal;
 

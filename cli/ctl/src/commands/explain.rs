@@ -1,13 +1,12 @@
 //! `xebec explain`: documents the fields of a kind, from the server's OpenAPI v3 schemas.
 
 use anyhow::{Context, Result};
-use apimachinery::json::{fields, items, strings, text};
+use apimachinery::json::{fields, go_text, items, strings, text};
 use clap::Args;
 use serde_json::{Value, json};
 
 use crate::discovery::{Discovery, Resource};
 use crate::kubeconfig::ConnectionArgs;
-use crate::printers::go_text;
 use crate::session::Session;
 use crate::terminal;
 

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
-use apimachinery::json::{items, text};
+use apimachinery::json::{go_text, items, text};
 use apimachinery::quantity::Quantity;
 use clap::Args;
 use rest::{JSON, with_query};
@@ -289,7 +289,7 @@ impl Get {
 /// Orders missing values first, then numbers and quantities by size, then text with its numbers by size.
 fn compare(a: &Value, b: &Value) -> Ordering {
     let key = |value: &Value| {
-        let text = crate::printers::go_text(value);
+        let text = go_text(value);
         let quantity = Quantity::parse(&text).ok();
         let runs = text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit());
         let padded = runs.map(|run| match String::from_utf8_lossy(run) {

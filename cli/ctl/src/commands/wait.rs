@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use apimachinery::json::{items, text};
+use apimachinery::json::{go_text, items, text};
 use clap::Args;
 use serde_json::Value;
 
@@ -12,7 +12,6 @@ use super::dry_run::WriteArgs;
 use crate::error::found;
 use crate::kubeconfig::ConnectionArgs;
 use crate::point_in_time::parse_duration;
-use crate::printers::go_text;
 use crate::printers::template::Template;
 use crate::selection::{POLL, Selection, Target};
 use crate::session::Session;

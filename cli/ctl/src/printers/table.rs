@@ -1,6 +1,6 @@
 //! Column-aligned tables. The upstream counterpart is cli-runtime's `printers.HumanReadablePrinter`.
 
-use apimachinery::json::{fields, items, text};
+use apimachinery::json::{fields, go_text, items, text};
 use serde_json::Value;
 
 use crate::terminal::{Color, Text, escape, state_color};
@@ -87,11 +87,7 @@ impl Columns {
         for (at, column) in items(&self.definitions).iter().enumerate().filter(|(_, it)| self.is_shown(it)) {
             let prefix = if column["format"] == "name" { std::mem::take(&mut prefix) } else { "" };
             let cell = &row["cells"][at];
-            cells.push(if cell.is_null() {
-                String::new()
-            } else {
-                prefix.to_owned() + &super::go_text(cell)
-            });
+            cells.push(if cell.is_null() { String::new() } else { prefix.to_owned() + &go_text(cell) });
         }
         cells.extend(self.label_columns.iter().map(|key| text(&metadata["labels"][key]).to_owned()));
         if self.has_labels {

@@ -1,10 +1,9 @@
 //! The layouts of Services, Endpoints, Ingresses and NetworkPolicies.
 
-use apimachinery::json::{items, strings, text};
+use apimachinery::json::{go_text, items, strings, text};
 use serde_json::Value;
 
 use super::page::{Page, commas, joined, or_none};
-use crate::printers::go_text;
 use crate::selection::selector_text;
 
 /// The label that ties an EndpointSlice to its Service.

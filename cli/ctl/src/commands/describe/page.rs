@@ -1,12 +1,11 @@
 //! The text of a description, and the parts that all kinds share.
 
-use apimachinery::json::{fields, items, text};
+use apimachinery::json::{fields, go_text, items, text};
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::printers::diff::LAST_APPLIED;
 use crate::printers::event::{age, interval, last_seen};
-use crate::printers::go_text;
 use crate::printers::table::align_tabs;
 use crate::selection::controller;
 

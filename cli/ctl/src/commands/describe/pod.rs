@@ -1,11 +1,10 @@
 //! The layouts of a Pod and of a pod template.
 
-use apimachinery::json::{fields, items, text};
+use apimachinery::json::{fields, go_text, items, text};
 use serde_json::Value;
 
 use super::page::{Page, joined, or_none};
 use crate::commands::taint;
-use crate::printers::go_text;
 
 pub(super) fn template(page: &mut Page, template: &Value) {
     let (metadata, spec) = (&template["metadata"], &template["spec"]);

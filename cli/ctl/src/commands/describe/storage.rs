@@ -1,10 +1,9 @@
 //! The layouts of volumes, claims and storage classes.
 
-use apimachinery::json::{fields, items, strings, text};
+use apimachinery::json::{fields, go_text, items, strings, text};
 use serde_json::Value;
 
 use super::page::{Page, commas, joined, label};
-use crate::printers::go_text;
 
 /// A label, the field that it stands for, and what is shown if that is absent.
 type Line = (&'static str, &'static str, &'static str);

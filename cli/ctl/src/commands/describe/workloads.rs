@@ -1,13 +1,12 @@
 //! The layouts of the kinds that run pods.
 
-use apimachinery::json::{fields, items, text};
+use apimachinery::json::{fields, go_text, items, text};
 use serde_json::Value;
 
 use super::page::{Page, joined, or_none, time};
 use super::pod;
 use crate::annotations::REVISION;
 use crate::printers::event::age;
-use crate::printers::go_text;
 use crate::selection::selector_text;
 
 fn count(object: &Value, field: &str) -> i64 {
