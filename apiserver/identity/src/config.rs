@@ -49,7 +49,8 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str, kind: &str) -> Result<T, Co
         &format!("expected apiVersion apiserver.config.k8s.io/v1 and kind {kind}"),
     )?;
     let mut document = Value::Object(fields);
-    remove_nulls(&mut document);
+    // A key without a value, such as a list whose entries are commented out, means unset.
+    resources::json::remove_nulls(&mut document);
     T::deserialize(document).map_err(ConfigError::new)
 }
 
@@ -57,18 +58,6 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str, kind: &str) -> Result<T, Co
 pub(crate) fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SignedDuration, D::Error> {
     let nanos = resources::duration::parse_nanos(&String::deserialize(deserializer)?);
     nanos.map(SignedDuration::from_nanos).map_err(serde::de::Error::custom)
-}
-
-/// A key without a value, such as a list whose entries are commented out, means unset.
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        _ => {}
-    }
 }
 
 /// The API version of the reviews that a webhook receives.

@@ -65,6 +65,18 @@ pub fn go_text(value: &Value) -> String {
     }
 }
 
+/// Removes the fields that are null, at any depth.
+pub fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
 /// Returns whether the Ready condition of a Pod or a Node is `True`.
 pub fn is_ready(object: &Value) -> bool {
     items(&object["status"]["conditions"]).iter().any(|it| it["type"] == "Ready" && it["status"] == "True")

@@ -1,7 +1,7 @@
 //! Sending new objects, for `create`, `run`, `expose` and `autoscale`.
 
 use anyhow::{Context, Result, anyhow};
-use apimachinery::json::text;
+use apimachinery::json::{remove_nulls, text};
 use clap::Args;
 use http::Method;
 use resources::zero_values::GoType;
@@ -99,17 +99,6 @@ pub(super) fn normalize(object: &mut Value) {
     if let Some(go_type) = GoType::of_kind(text(&object["apiVersion"]), text(&object["kind"])) {
         remove_nulls(object);
         go_type.normalize(object);
-    }
-}
-
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
     }
 }
 
