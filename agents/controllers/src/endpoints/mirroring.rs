@@ -11,13 +11,12 @@ use client::kube::ResourceExt;
 
 use super::backends::{HEADLESS, Port};
 use super::slices::{
-    DesiredEndpoints, MANAGED_BY, SERVICE_NAME, SliceReconciler, endpoint_key, label, watch_slices,
+    DesiredEndpoints, MANAGED_BY, SERVICE_NAME, SliceReconciler, endpoint_key, slices_of, watch_slices,
 };
 use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::Runnable;
 use crate::framework::controller_ref::controller_reference;
-use crate::util::lookup;
 
 /// The `managed-by` label value of mirrored slices.
 pub const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -36,17 +35,11 @@ pub fn controller(informers: &Informers) -> Runnable {
     let services = builder.cache::<Service>();
     let slices = builder.cache::<EndpointSlice>();
     builder.enqueue_changed(&services);
-    watch_slices(&builder, &slices, is_managed);
+    watch_slices(&builder, &slices, MANAGER);
     builder.plan_with(move |key, _| {
-        let of_service = BTreeMap::from([(SERVICE_NAME.to_owned(), key.name.clone())]);
-        let mut slices = lookup::with_labels(&slices, &key.namespace, Some(&of_service));
-        slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
+        let slices = slices_of(&slices, key, MANAGER);
         plan(endpoints.get(key).as_deref(), services.get(key).as_deref(), &slices).into()
     })
-}
-
-fn is_managed(slice: &EndpointSlice) -> bool {
-    label(slice, MANAGED_BY) == Some(MANAGER)
 }
 
 fn is_mirrored(endpoints: &Endpoints, service: &Service) -> bool {

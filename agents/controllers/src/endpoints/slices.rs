@@ -36,12 +36,10 @@ pub fn controller(informers: &Informers) -> Runnable {
     let nodes = builder.cache::<Node>();
     let slices = builder.cache::<EndpointSlice>();
     backends::watch(&mut builder, &services, &pods);
-    watch_slices(&builder, &slices, is_managed);
+    watch_slices(&builder, &slices, MANAGER);
     builder.plan_with(move |key, _| {
         let Some(service) = services.get(key) else { return Plan::default() };
-        let of_service = BTreeMap::from([(SERVICE_NAME.to_owned(), key.name.clone())]);
-        let mut slices = lookup::with_labels(&slices, &key.namespace, Some(&of_service));
-        slices.retain(|slice| is_managed(slice) && label(slice, SERVICE_NAME) == Some(key.name.as_str()));
+        let slices = slices_of(&slices, key, MANAGER);
         let pods = backends::selected(&service, &pods);
         let zone = |node: &str| {
             let node = nodes.get(&ObjectKey::new("", node))?;
@@ -52,25 +50,32 @@ pub fn controller(informers: &Informers) -> Runnable {
 }
 
 /// Enqueues the Service of every managed slice that changes.
-pub(super) fn watch_slices(
-    builder: &Builder<'_>,
-    slices: &Informer<EndpointSlice>,
-    is_managed: fn(&EndpointSlice) -> bool,
-) {
+pub(super) fn watch_slices(builder: &Builder<'_>, slices: &Informer<EndpointSlice>, manager: &'static str) {
     builder.on_change(slices, move |change, queue| {
-        for slice in change.old.iter().chain(&change.new).filter(|slice| is_managed(slice)) {
+        let versions = change.old.iter().chain(&change.new);
+        for slice in versions.filter(|slice| label(slice, MANAGED_BY) == Some(manager)) {
             let namespace = slice.metadata.namespace.clone().unwrap_or_default();
             queue.add(ObjectKey::new(namespace, label(slice, SERVICE_NAME).unwrap_or_default()));
         }
     });
 }
 
-pub(super) fn label<'a>(slice: &'a EndpointSlice, key: &str) -> Option<&'a str> {
-    slice.metadata.labels.as_ref()?.get(key).map(String::as_str)
+/// Returns the slices that `manager` keeps for a Service.
+pub(super) fn slices_of(
+    all: &Informer<EndpointSlice>,
+    key: &ObjectKey,
+    manager: &str,
+) -> Vec<Arc<EndpointSlice>> {
+    let of_service = BTreeMap::from([(SERVICE_NAME.to_owned(), key.name.clone())]);
+    let mut slices = lookup::with_labels(all, &key.namespace, Some(&of_service));
+    slices.retain(|slice| {
+        label(slice, MANAGED_BY) == Some(manager) && label(slice, SERVICE_NAME) == Some(key.name.as_str())
+    });
+    slices
 }
 
-fn is_managed(slice: &EndpointSlice) -> bool {
-    label(slice, MANAGED_BY) == Some(MANAGER)
+fn label<'a>(slice: &'a EndpointSlice, key: &str) -> Option<&'a str> {
+    slice.metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
 /// The desired state of one slice.
