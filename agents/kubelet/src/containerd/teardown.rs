@@ -18,7 +18,7 @@ use crate::cri::{Cri, CriError};
 use crate::error::{KubeletError, io_error};
 use crate::mounts::{undo_make_shared, unmount_below};
 use crate::remote_runtime::RemoteRuntime;
-use crate::tree::if_present;
+use crate::tree::{entries, if_present};
 use crate::{cgroups, host_layout, log_links};
 
 /// Stops all sandboxes and containerd, then removes mounts, cgroups and runtime state. Idempotent.
@@ -122,9 +122,8 @@ fn unmount(dirs: &[&Path]) {
 
 /// Removes the logs of this node's pods. The log directory may be shared with other nodes.
 fn remove_logs(config: &KubeletConfig) {
-    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
     let local_uids: BTreeSet<_> =
-        entries(&config.root_dir.join("pods")).map(|entry| entry.file_name()).collect();
+        entries(config.root_dir.join("pods")).map(|entry| entry.file_name()).collect();
     for entry in entries(&config.pod_logs_dir) {
         let name = entry.file_name();
         let uid = name.to_str().and_then(|name| name.rsplit_once('_')).map(|(_, uid)| OsStr::new(uid));
