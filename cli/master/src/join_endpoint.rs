@@ -105,7 +105,7 @@ impl JoinHandler {
     }
 }
 
-fn internal(error: anyhow::Error) -> ApiError {
+pub(crate) fn internal(error: anyhow::Error) -> ApiError {
     ApiError::internal(format!("{error:#}"))
 }
 

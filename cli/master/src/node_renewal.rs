@@ -19,7 +19,7 @@ use registry::{codec, keys, store_errors};
 use serde_json::Value;
 use store::{Consistency, KeyRange, Range, StoreHandle};
 
-use crate::join_endpoint::{check_name, master_names};
+use crate::join_endpoint::{check_name, internal, master_names};
 
 /// The time to wait for a quorum. It is shorter than the worker's timeout, so that the worker sees the reason.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -71,7 +71,6 @@ impl TokenAuthenticator for NodeRenewal {
 #[async_trait]
 impl ExtensionHandler for NodeRenewal {
     async fn handle(&self, body: &[u8]) -> Result<Value, ApiError> {
-        let internal = |error: anyhow::Error| ApiError::internal(format!("{error:#}"));
         let claim: Claim = serde_json::from_slice(body)
             .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))?;
         // A master that is cut off may not know that the Node was deleted.
