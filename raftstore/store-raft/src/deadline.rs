@@ -11,6 +11,19 @@ use store_env::Env;
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Interval at which [`unless`] evaluates its condition.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which a start that takes long logs its progress.
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Awaits `future`, and calls `report` at each [`PROGRESS_INTERVAL`] until it completes.
+pub(crate) async fn with_progress<E: Env, F: Future + Send>(report: impl Fn(), future: F) -> F::Output {
+    let mut future = std::pin::pin!(future);
+    loop {
+        match Deadline::<E>::after(PROGRESS_INTERVAL).limit(&mut future).await {
+            Some(output) => return output,
+            None => report(),
+        }
+    }
+}
 
 /// Awaits `future` and returns its output, or `None` soon after `is_pointless` has become true.
 pub(crate) async fn unless<E: Env, F: Future + Send>(

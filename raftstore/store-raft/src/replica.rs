@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use crate::backup::Backups;
 use crate::components::{Components, FailureCounters};
 use crate::config::ReplicaConfig;
+use crate::deadline::with_progress;
 use crate::election::Election;
 use crate::encoding::raft_values::{VoteWire, founding_membership, vote_from_stored};
 use crate::error::{StartError, TransferError};
@@ -96,9 +97,13 @@ impl<E: Env> Replica<E> {
         let log_store = LogStore::new(storage.log.clone(), storage.log_growth.clone())
             .with_election(env.clone(), election.clone());
         let clients = RaftClients { context: context.clone() };
-        let raft = Raft::new(me.0, Arc::new(raft_config), clients, log_store, machine)
-            .await
-            .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
+        // openraft applies the committed entries before it returns.
+        let replay = Box::pin(Raft::new(me.0, Arc::new(raft_config), clients, log_store, machine));
+        let committed = storage.log.state().committed.map_or(0, |position| position.index.0);
+        let report =
+            || tracing::info!(applied = storage.progress.applied().0, committed, "replaying the log");
+        let raft = with_progress::<E, _>(report, replay).await;
+        let raft = raft.map_err(|fatal| StartError::Raft(fatal.to_string()))?;
 
         let state = Arc::new(ReplicaState::new(env, config, storage, raft, election));
         let (components, reads) = assemble(&state, &context, boot);

@@ -18,6 +18,7 @@ use store_env::{Disk, DiskFile, Env, OpenMode};
 use store_mvcc::{Archive, HistoryError, Mvcc, SnapshotReader, SnapshotWriter, View};
 use store_probes::Probe;
 
+use crate::deadline::PROGRESS_INTERVAL;
 use crate::encoding::codec;
 use crate::encoding::raft_types::{RaftLogId, SnapshotMeta, StoredMembership};
 use crate::encoding::raft_values::{Incarnations, PositionWire, StoredMembershipWire, incarnations};
@@ -224,7 +225,12 @@ impl<E: Env> SnapshotStore<E> {
         let file = self.env.disk().open(path, OpenMode::Read).await?;
         let mut reader = SnapshotReader::with_archive(archive.clone());
         let mut sum = Checksum::default();
+        let mut reported_at = self.env.now();
         loop {
+            if self.env.now().since(reported_at) >= PROGRESS_INTERVAL {
+                reported_at = self.env.now();
+                tracing::info!(file = %path.display(), read_bytes = sum.bytes, "loading a snapshot");
+            }
             let bytes = file.read_at(sum.bytes, IO_BYTES).await?;
             if bytes.is_empty() {
                 break;
