@@ -88,13 +88,22 @@ impl Installation {
         let installed = installed
             .unwrap_or_else(|error| Installed::Unusable(format!("{}: {error:#}", self.path.display())));
         let state = State { installed, ..self.at_start.clone() };
-        match (action, &state.installed, self.level_file.clone()) {
-            (Action::RestartInto(wanted), Installed::Other(build), _)
-                if wanted == build && !state.is_colocated => {}
-            (Action::RaiseFeatureLevel, Installed::Running, Some(file)) if state.has_unused_features() => {
-                tokio::task::spawn_blocking(move || files::write_json(&file, &FEATURE_LEVEL)).await??;
+        let level = match (action, &state.installed) {
+            // The rollback of an interrupted `--finalize` must undo it, or the next upgrade would continue it unasked.
+            (Action::RestartInto(wanted), Installed::Other(build))
+                if wanted == build && !state.is_colocated =>
+            {
+                state.feature_level.map(|level| level.min(build.feature_level))
+            }
+            (Action::RaiseFeatureLevel, Installed::Running) if state.has_unused_features() => {
+                Some(FEATURE_LEVEL)
             }
             _ => return Ok(state),
+        };
+        if level != state.feature_level
+            && let (Some(file), Some(level)) = (self.level_file.clone(), level)
+        {
+            tokio::task::spawn_blocking(move || files::write_json(&file, &level)).await??;
         }
         tracing::warn!(?action, "restarting at an administrator's request");
         self.must_restart.send_replace(true);
@@ -140,3 +149,6 @@ impl Installation {
         Ok(Installed::Other(serde_json::from_slice(&output.stdout).context("it is not Xebec")?))
     }
 }
+
+#[cfg(test)]
+mod tests;
