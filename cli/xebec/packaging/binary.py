@@ -1,5 +1,6 @@
 """Describes a binary of Xebec, which may be for another architecture than the host's."""
 
+import json
 import os
 from pathlib import Path
 
@@ -15,7 +16,7 @@ MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 
 
 class Binary:
-    """A binary's architecture and version, and the command that runs it on this host."""
+    """A binary's architecture, version and commit, and the command that runs it on this host."""
 
     def __init__(self, path):
         self.path = absolute(path)
@@ -28,3 +29,10 @@ class Binary:
         self.emulator = [] if self.machine == os.uname().machine else [f"qemu-{self.machine}"]
         self.command = [*self.emulator, self.path]
         self.version = output(*self.command, "--version").split()[1]
+
+    def commit(self):
+        """Returns the commit of the binary's sources, with `-dirty` if they had been edited, or None if it is unknown."""
+        build = json.loads(output(*self.command, "version", "--client", "-o", "json"))["clientVersion"]
+        if not build.get("gitCommit"):
+            return None
+        return build["gitCommit"] + ("-dirty" if build.get("gitTreeState") == "dirty" else "")

@@ -49,6 +49,8 @@ def write_sbom(binary, path):
         "licenses": [{"expression": "GPL-3.0-or-later"}],
         "hashes": [{"alg": "SHA-256", "content": hashlib.sha256(binary.path.read_bytes()).hexdigest()}],
     }
+    if commit := binary.commit():
+        application["pedigree"] = {"commits": [{"uid": commit}]}
     for library in re.findall(r"\(NEEDED\).*\[(.+)\]", output("readelf", "--dynamic", binary.path)):
         components[library] = {"type": "library", "bom-ref": library, "name": library,
                                "description": "A shared library, whose version depends on the host"}
@@ -62,3 +64,9 @@ def write_sbom(binary, path):
         "dependencies": [{"ref": reference, "dependsOn": sorted(used)} for reference, used in sorted(dependencies.items())],
     }
     write(path, json.dumps(document, indent=2) + "\n")
+
+
+def commit_in(path):
+    """Returns the commit that an SBOM names, or None if it names none."""
+    application = json.loads(read(path))["metadata"]["component"]
+    return application["pedigree"]["commits"][0]["uid"] if "pedigree" in application else None
