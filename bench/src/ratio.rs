@@ -79,18 +79,14 @@ impl Sample {
 }
 
 /// How one system compares with another.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, derive_more::Display)]
 #[serde(untagged)]
 pub(crate) enum Ratio {
     /// The geometric mean of the runs' ratios, and its 95 % confidence interval.
-    Known {
-        mean: f64,
-        low: f64,
-        high: f64,
-    },
-    Withheld {
-        withheld: Flaw,
-    },
+    #[display("{mean:.2}x ({low:.2} to {high:.2})")]
+    Known { mean: f64, low: f64, high: f64 },
+    #[display("{withheld}")]
+    Withheld { withheld: Flaw },
 }
 
 impl Ratio {
@@ -123,15 +119,6 @@ impl Ratio {
         match self {
             Ratio::Known { .. } => None,
             Ratio::Withheld { withheld } => Some(withheld),
-        }
-    }
-}
-
-impl std::fmt::Display for Ratio {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Ratio::Known { mean, low, high } => write!(formatter, "{mean:.2}x ({low:.2} to {high:.2})"),
-            Ratio::Withheld { withheld } => write!(formatter, "{withheld}"),
         }
     }
 }

@@ -1,6 +1,5 @@
 //! IPv4 CIDRs such as `10.244.1.0/24`: a thin wrapper around [`ipnet::Ipv4Net`] with a helpful parse error.
 
-use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
@@ -9,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// An IPv4 address with a prefix length. Host bits are preserved: `10.0.0.1/24` is the address 10.0.0.1 in
 /// the network 10.0.0.0/24.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display,
+)]
 #[serde(try_from = "String", into = "String")]
 pub struct Subnet(Ipv4Net);
 
@@ -95,12 +96,6 @@ impl TryFrom<String> for Subnet {
 impl From<Subnet> for String {
     fn from(subnet: Subnet) -> String {
         subnet.to_string()
-    }
-}
-
-impl fmt::Display for Subnet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

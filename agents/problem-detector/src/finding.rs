@@ -1,6 +1,5 @@
 //! The checks, and what they can find.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -65,7 +64,8 @@ pub enum Severity {
 }
 
 /// One thing that is wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, derive_more::Display)]
+#[display("{message}; {remedy}")]
 pub struct Finding {
     /// How much it matters.
     pub severity: Severity,
@@ -115,11 +115,5 @@ impl Finding {
 
     pub(crate) fn maybe_filtered(self) -> Finding {
         Finding { may_be_filtered: true, ..self }
-    }
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; {}", self.message, self.remedy)
     }
 }

@@ -1,8 +1,6 @@
 //! Names the host's firewalls that can drop pod traffic, and the commands that admit it. Rules are not evaluated, so
 //! the result explains a failed probe but does not prove a failure.
 
-use std::fmt;
-
 use network::{Subnet, overlay};
 
 use crate::finding::Finding;
@@ -12,13 +10,16 @@ use crate::program;
 const TABLES_MAX: usize = 16;
 
 /// A firewall that drops some forwarded or incoming packets.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Firewall {
     /// ufw is enabled.
+    #[display("ufw")]
     Ufw,
     /// firewalld is running.
+    #[display("firewalld")]
     Firewalld,
     /// A built-in chain of iptables, such as the FORWARD chain that Docker closes.
+    #[display("the {chain} chain of {program}")]
     Iptables {
         /// `iptables` or `iptables-legacy`.
         program: &'static str,
@@ -26,18 +27,8 @@ pub enum Firewall {
         chain: &'static str,
     },
     /// A base chain of nftables, as `FAMILY TABLE CHAIN`.
+    #[display("the nftables chain {_0}")]
     Nftables(String),
-}
-
-impl fmt::Display for Firewall {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Firewall::Ufw => f.write_str("ufw"),
-            Firewall::Firewalld => f.write_str("firewalld"),
-            Firewall::Iptables { program, chain } => write!(f, "the {chain} chain of {program}"),
-            Firewall::Nftables(chain) => write!(f, "the nftables chain {chain}"),
-        }
-    }
 }
 
 impl Firewall {

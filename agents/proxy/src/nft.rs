@@ -6,10 +6,10 @@ mod monitor;
 mod raw;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fmt, io};
 
 use component_base::Backoff;
 use network::netlink::Seen;
@@ -211,7 +211,8 @@ impl Watch {
 }
 
 /// A table as the `nft` program names it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
+#[display("{family} {name}")]
 pub(crate) struct TableName {
     pub(crate) family: &'static str,
     pub(crate) name: String,
@@ -224,12 +225,6 @@ impl TableName {
 
     pub(crate) fn is_of_firewalld(&self) -> bool {
         self.family == "inet" && self.name == "firewalld"
-    }
-}
-
-impl fmt::Display for TableName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.family, self.name)
     }
 }
 

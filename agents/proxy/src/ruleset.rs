@@ -1,7 +1,6 @@
 //! A model of the nftables table, and the diff between two versions of it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -9,7 +8,8 @@ use std::sync::Arc;
 use network::Subnet;
 
 /// A transport protocol supported by Services.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum Protocol {
     /// TCP.
     Tcp,
@@ -37,16 +37,6 @@ impl Protocol {
             Protocol::Udp => 17,
             Protocol::Sctp => 132,
         }
-    }
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-            Protocol::Sctp => "sctp",
-        })
     }
 }
 

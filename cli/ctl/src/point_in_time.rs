@@ -1,6 +1,5 @@
 //! Point-in-time arguments (`--at`, `--from`, `--to`): a revision, a timestamp or a relative time.
 
-use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -8,7 +7,7 @@ use apimachinery::duration;
 use jiff::Timestamp;
 
 /// A point in the store's history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum PointInTime {
     /// The state at this revision.
     Revision(u64),
@@ -44,15 +43,6 @@ impl PointInTime {
 }
 
 /// Formats the point as the API server expects it.
-impl Display for PointInTime {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            PointInTime::Revision(revision) => revision.fmt(f),
-            PointInTime::Time(time) => time.fmt(f),
-        }
-    }
-}
-
 /// Parses a duration such as `1h30m`. A bare number means seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     match text.parse() {

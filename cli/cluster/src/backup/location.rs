@@ -1,10 +1,10 @@
 //! A file or directory of backups, on this host or in S3-compatible storage.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -24,11 +24,13 @@ const PARTIAL: &str = ".xebec-partial-";
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 /// A local path, or `s3://BUCKET/KEY`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
 pub enum Location {
     /// A path on this host.
+    #[display("{}", _0.display())]
     Local(PathBuf),
     /// An object or a prefix in S3.
+    #[display("s3://{bucket}/{key}")]
     S3 {
         /// The bucket's name.
         bucket: String,
@@ -45,15 +47,6 @@ impl FromStr for Location {
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         ensure!(scheme == "s3" && !bucket.is_empty(), "expected a local path or s3://BUCKET/PATH");
         Ok(Location::S3 { bucket: bucket.to_owned(), key: object_store::path::Path::parse(key)? })
-    }
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Location::Local(path) => write!(f, "{}", path.display()),
-            Location::S3 { bucket, key } => write!(f, "s3://{bucket}/{key}"),
-        }
     }
 }
 

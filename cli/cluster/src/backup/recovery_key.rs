@@ -40,7 +40,8 @@ impl fmt::Debug for RecoveryKey {
 }
 
 /// The public half. It is stored and sent in hexadecimal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}", hex::encode(_0))]
 pub struct Recipient(pub(super) [u8; 32]);
 
 impl RecoveryKey {
@@ -175,12 +176,6 @@ impl FromStr for Recipient {
         // Anyone could decrypt what is encrypted to a point of low order, and the `age` crate panics on one.
         ensure!(RecoveryKey([1; 32]).agree(&key).is_some(), "invalid X25519 public key");
         Ok(Recipient(key))
-    }
-}
-
-impl fmt::Display for Recipient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
     }
 }
 

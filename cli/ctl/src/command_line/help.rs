@@ -64,8 +64,9 @@ pub(super) fn grouped(program: Command) -> Command {
 pub(super) fn unknown_command(program: &Command, word: &str) -> anyhow::Error {
     let own = program.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name);
     let mut similar: Vec<&str> = own.chain(kubectl::COMMANDS).chain(kubectl::OFFLINE_COMMANDS).collect();
-    let distance =
-        |name: &str| if name.starts_with(word) { 1 } else { edit_distance(&word.to_lowercase(), name) };
+    let distance = |name: &str| {
+        if name.starts_with(word) { 1 } else { strsim::osa_distance(&word.to_lowercase(), name) }
+    };
     let closest = similar.iter().map(|name| distance(name)).fold(TYPO_DISTANCE_MAX, usize::min);
     similar.retain(|name| distance(name) == closest);
     let name = program.get_name();
@@ -73,22 +74,4 @@ pub(super) fn unknown_command(program: &Command, word: &str) -> anyhow::Error {
         return anyhow::anyhow!("unknown command {word:?} for {name:?}; `{name} --help` lists the commands");
     }
     anyhow::anyhow!("unknown command {word:?} for {name:?}\n\nDid you mean this?\n\t{}", similar.join("\n\t"))
-}
-
-/// Counts the insertions, deletions, substitutions and swaps of neighbors that turn one word into another.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let (from, to) = (from.as_bytes(), to.as_bytes());
-    let mut rows = vec![Vec::from_iter(0..=to.len())];
-    for (i, old) in from.iter().enumerate() {
-        let mut row = vec![i + 1];
-        for (j, new) in to.iter().enumerate() {
-            let mut cost = (rows[i][j] + usize::from(old != new)).min(rows[i][j + 1] + 1).min(row[j] + 1);
-            if i > 0 && j > 0 && *old == to[j - 1] && from[i - 1] == *new {
-                cost = cost.min(rows[i - 1][j - 1] + 1);
-            }
-            row.push(cost);
-        }
-        rows.push(row);
-    }
-    rows[from.len()][to.len()]
 }

@@ -14,19 +14,14 @@ const DEFINITION_GROUP: &str = "apiextensions.k8s.io";
 const DEFINITIONS: &str = "customresourcedefinitions";
 
 /// Identifies an object across API versions, and across deletion and re-creation.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{plural}/{name}")]
 pub(super) struct Key {
     /// Empty for a cluster-scoped object.
     pub(super) namespace: String,
     pub(super) group: String,
     pub(super) plural: String,
     pub(super) name: String,
-}
-
-impl std::fmt::Display for Key {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.plural, self.name)
-    }
 }
 
 impl Key {
