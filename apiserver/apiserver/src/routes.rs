@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::extract::{FromRef, Path, RawQuery, State};
 use axum::routing::{MethodRouter, get, post};
 use endpoints::leader::LEADER_PATH;
-use endpoints::pressure::{CONSUMERS_MAX, Consumer, Pressure, Space};
+use endpoints::pressure::{CONSUMERS_MAX, Consumer, Pressure, Shortage, Space};
 use endpoints::status::{Member, Replica, STATUS_PATH, Status};
 use http::header::ACCEPT;
 use http::request::Parts;
@@ -336,6 +336,7 @@ async fn status(State(server): Shared) -> Response<Body> {
         fsyncs: status.counters.log_syncs.count,
         fsync_microseconds: u64::try_from(status.counters.log_syncs.total.as_micros()).unwrap_or(u64::MAX),
     };
+    let disk_shortage = if status.leader == Some(status.id) { Shortage::Full } else { Shortage::NearlyFull };
     let status = Status {
         replica,
         member_id: status.id.0,
@@ -348,6 +349,7 @@ async fn status(State(server): Shared) -> Response<Body> {
         node_idle_milliseconds: server.node_activity.idle_milliseconds(),
         pressure: Pressure {
             space: space(server.registry.shares()),
+            disk: status.has_nospace_alarm.then_some(disk_shortage),
             backlog: server.controller_backlog.borrow().clone(),
             overload: server.flow_control.intake.overload(),
         },

@@ -20,6 +20,9 @@ pub struct Pressure {
     pub backlog: Option<Backlog>,
     /// The use of its store.
     pub space: Space,
+    /// Present during a NOSPACE alarm. It is `Full` on the leader, whose alarm stops the writes of all masters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk: Option<Shortage>,
 }
 
 /// A client, a namespace or a resource, and how much it uses.
@@ -78,7 +81,7 @@ impl Space {
 }
 
 /// The ways in which a cluster can be short of something, from the least to the most severe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Shortage {
     /// The store still accepts all writes.
     NearlyFull,
@@ -115,6 +118,13 @@ pub fn findings(masters: &[(&str, &Pressure)]) -> Vec<Finding> {
                  wait, or delete the objects that are not wanted"
             );
             findings.push(Finding { shortage: Shortage::Overloaded, message });
+        }
+        if let Some(shortage) = pressure.disk {
+            let state = match shortage {
+                Shortage::Full => "the store refuses new data; free space on the masters' disks",
+                _ => "its disk is nearly full; free space there",
+            };
+            findings.push(Finding { shortage, message: format!("NOSPACE alarm on {name}: {state}") });
         }
     }
     findings.extend(fullest(masters).and_then(space_finding));

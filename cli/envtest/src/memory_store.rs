@@ -236,6 +236,7 @@ impl Store for MemoryStore {
             needed_election_millis: 0,
             no_leader: None,
             write_stall: None,
+            has_nospace_alarm: false,
             counters: StoreCounters::default(),
             matched: Vec::new(),
         }

@@ -104,6 +104,8 @@ pub struct StoreStatus {
     pub no_leader: Option<String>,
     /// Why writes have been pending for five seconds or more, and on which links, if they have.
     pub write_stall: Option<String>,
+    /// Whether this member would reject writes as the leader, because its own disk or those of too many others are full.
+    pub has_nospace_alarm: bool,
     /// The counters since the member started.
     pub counters: StoreCounters,
     /// The match index of each member. Empty unless this member is the leader.

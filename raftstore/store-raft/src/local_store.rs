@@ -258,6 +258,7 @@ impl<E: Env> LocalStore<E> {
             needed_election_millis: rpc::millis(needed_timeout),
             no_leader,
             write_stall,
+            has_nospace_alarm: self.components.disks.quota.has_alarm(),
             counters,
             matched,
         }

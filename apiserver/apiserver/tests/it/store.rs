@@ -201,6 +201,7 @@ impl Store for TestStore {
             needed_election_millis: 0,
             no_leader: None,
             write_stall: None,
+            has_nospace_alarm: false,
             counters: store_api::metrics::StoreCounters::default(),
             matched: Vec::new(),
         }

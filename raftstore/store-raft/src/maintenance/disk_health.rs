@@ -140,7 +140,7 @@ pub(crate) fn transfer_target(
 pub(crate) struct DiskMonitor<E: Env> {
     state: Arc<ReplicaState<E>>,
     leadership: Arc<Leadership<E>>,
-    quota: Arc<Quota<E>>,
+    pub(crate) quota: Arc<Quota<E>>,
     /// The latest sample of the local disk.
     own: Mutex<DiskHealth>,
     /// The peers whose disks were nearly full at the last poll.

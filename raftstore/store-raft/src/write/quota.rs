@@ -44,6 +44,11 @@ impl<E: Env> Quota<E> {
         })
     }
 
+    /// Returns whether the NOSPACE alarm is raised.
+    pub(crate) fn has_alarm(&self) -> bool {
+        self.alarm.lock().is_some()
+    }
+
     /// Raises or clears the NOSPACE alarm. `free` is the local free disk space in bytes, for the log.
     pub(crate) fn set_alarm(&self, reason: Option<String>, free: u64) {
         let mut alarm = self.alarm.lock();

@@ -73,6 +73,24 @@ fn every_fault_changes_the_verdict_and_is_named() {
 }
 
 #[test]
+fn full_disk_is_a_warning_until_it_stops_writes() {
+    let cases = [
+        (None, Verdict::Healthy),
+        (Some(Shortage::NearlyFull), Verdict::Healthy),
+        (Some(Shortage::Full), Verdict::Full),
+    ];
+    for (disk, expected) in cases {
+        let pressure = Some(Pressure { disk, ..Pressure::default() });
+        let members = vec![MasterReport { pressure, ..master("a", "Leader") }];
+        let leader_lease = Some(Lease::default());
+        let report = Report { quorum: true, members, leader_lease, nodes: node(true), ..Report::default() };
+        let (verdict, reasons) = judge(&report);
+        let text = reasons.concat() + &warnings(&report).concat();
+        assert_eq!((verdict, text.contains("NOSPACE alarm on a")), (expected, disk.is_some()), "{text}");
+    }
+}
+
+#[test]
 fn each_shortage_has_its_verdict_and_names_its_cause() {
     let consumers = || {
         let consumer = |name: &str, amount| Consumer { name: name.to_owned(), amount };
