@@ -247,12 +247,6 @@ impl Sightings {
         Some((holder.stamp, now.saturating_sub(*seen)))
     }
 
-    /// Returns the time since the latest promise to any copy. A copy cannot discount its own promises, because another
-    /// may have been made while their answers were in flight.
-    pub fn promise_age(&self, now: Duration) -> Option<Duration> {
-        self.promise.map(|(_, promised)| now.saturating_sub(promised))
-    }
-
     /// Records a promise for the latest round in `claim`. Returns false instead if another copy has renewed since this
     /// one did, or has a promise that still counts.
     pub fn promise(&mut self, timing: Timing, claim: &Claim, now: Duration) -> bool {
@@ -270,8 +264,7 @@ impl Sightings {
 
     /// Returns whether the master may forget the worker.
     pub fn is_obsolete(&self, timing: Timing, now: Duration) -> bool {
-        // A poll looks back for one wait from its start, and is over long before a second wait has passed.
-        self.renewal.is_none() && self.promise.is_none_or(|(_, promised)| now >= promised + 2 * timing.wait)
+        self.renewal.is_none() && self.promise.is_none_or(|(_, promised)| timing.is_overdue(promised, now))
     }
 }
 

@@ -23,7 +23,7 @@ use nix::time::{ClockId, clock_gettime};
 pub use holder::{CONTENDER_ANNOTATION, Claim, HOLDER_ANNOTATION, Holder, Right, Sightings, Stamp, Tenure};
 pub use monitor::{Check, Leadership, Monitor, Renewal};
 pub use permit::{Permit, Timing};
-pub use promises::{Answer, OnlyMaster, PATH, Poll, Promises, Question, Voters, Witnesses};
+pub use promises::{Answer, OnlyMaster, PATH, Poll, PromiseAges, Promises, Question, Voters, Witnesses};
 pub use record::{ANNOTATION, LEASE_NAMESPACE, Phase, Record};
 
 /// The label with which a pod or a namespace opts in.

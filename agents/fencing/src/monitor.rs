@@ -39,7 +39,7 @@ impl Renewal {
 /// Who leads the cluster, as far as a master knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
-    /// There is no leader, so no worker can renew.
+    /// No worker can renew, because there is no leader or no disk space.
     Vacant,
     /// There is a leader, but this master does not hold the leader lease.
     Elsewhere,

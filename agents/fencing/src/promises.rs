@@ -1,4 +1,4 @@
-//! The promises with which masters keep fenced pods running while there is no quorum.
+//! The promises with which masters keep fenced pods running while the store accepts no renewals.
 //!
 //! Fencing needs a majority of the witnesses that the worker has named to have promised nothing for the whole wait.
 //! Promises from so many of them that no such majority remains are therefore as good as a renewal.
@@ -22,7 +22,7 @@ pub type Voters = BTreeMap<u64, String>;
 pub enum Question {
     /// Changes nothing.
     Status,
-    /// Asks for a promise, which a master gives only while it has no leader.
+    /// Asks for a promise, which a master gives only while it has no leader or no disk space.
     Promise,
     /// Like `Status`, from a worker. Promises to other nodes do not count in the answer.
     NodeStatus,
@@ -40,8 +40,10 @@ pub struct Answer {
     pub voters: Voters,
     /// Whether this response is a promise.
     pub is_promise: bool,
-    /// See [`Promises::quiet_for`].
+    /// The time for which the master has promised nothing to any node, or for [`Question::NodeStatus`], to that node.
     pub quiet_for: Duration,
+    /// The same for each node. It is not sent to workers, nor by masters before 0.4.0.
+    pub promise_ages: Option<PromiseAges>,
     /// Whether the master has refused a promise because another copy of the worker holds the fence.
     #[serde(default)]
     pub has_rival: bool,
@@ -66,31 +68,64 @@ pub struct OnlyMaster {
     pub revision: u64,
 }
 
-/// What one master has promised. A promise covers all nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// What one master has promised. A promise covers only the node that has asked for it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Promises {
-    last: Duration,
+    /// The time of the latest promise to each node that has had one recently.
+    recent: BTreeMap<String, Duration>,
+    /// No other node has had a promise after this time.
+    forgotten_until: Duration,
 }
 
 impl Promises {
-    /// Creates the state of a master that starts. Its previous process may have promised until `now`.
+    /// Creates the state of a master that starts. Its previous process may have promised to any node until `now`.
     pub fn after_start(now: Duration) -> Promises {
-        Promises { last: now }
+        Promises { recent: BTreeMap::new(), forgotten_until: now }
     }
 
-    /// Records a promise, before it is sent.
-    pub fn promise(&mut self, now: Duration) {
-        self.last = self.last.max(now);
+    /// Records a promise to `node`, before it is sent.
+    pub fn promise(&mut self, node: &str, now: Duration) {
+        self.recent.insert(node.to_owned(), now);
     }
 
-    /// Returns the time for which the master has promised nothing.
-    pub fn quiet_for(self, now: Duration) -> Duration {
-        now.saturating_sub(self.last)
+    /// Forgets to whom the promises before `time` went. They then count for every node.
+    pub fn forget_before(&mut self, time: Duration) {
+        self.recent.retain(|_, promised| *promised >= time);
+        self.forgotten_until = self.forgotten_until.max(time);
+    }
+
+    /// Returns the time for which the master has promised nothing to `node`, or with `None`, to any node.
+    pub fn quiet_for(&self, node: Option<&str>, now: Duration) -> Duration {
+        let last = match node {
+            Some(node) => self.recent.get(node),
+            None => self.recent.values().max(),
+        };
+        now.saturating_sub(*last.unwrap_or(&self.forgotten_until))
+    }
+
+    /// Returns the report for the leader.
+    pub fn ages(&self, now: Duration) -> PromiseAges {
+        PromiseAges { promises: self.clone(), now }
+    }
+}
+
+/// A master's [`Promises`], with the reading of its clock that lets another host tell their ages.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PromiseAges {
+    promises: Promises,
+    now: Duration,
+}
+
+impl PromiseAges {
+    /// Returns the time for which the master had promised nothing to `node`.
+    pub fn of(&self, node: &str) -> Duration {
+        self.promises.quiet_for(Some(node), self.now)
     }
 }
 
 /// The masters whose promises a worker may count: those that its Lease is certain to name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Witnesses(BTreeSet<u64>);
 
 impl Witnesses {
@@ -119,7 +154,7 @@ impl Witnesses {
     }
 }
 
-/// An inquiry into the masters' promises, by the leader or by a worker that waits for its Lease.
+/// An inquiry into the masters' promises to one node, by the leader or by a worker that waits for its Lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Poll {
     started: Duration,

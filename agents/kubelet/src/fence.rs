@@ -32,6 +32,7 @@ use tokio::sync::{Notify, watch};
 use self::files::{Markers, Order, Orders, SavedTenure};
 use self::standing::Standing;
 use crate::cgroups::hierarchy::Hierarchy;
+use crate::config::KubeletConfig;
 use crate::context::NodeContext;
 use crate::pod::identity::{PodIdentity, is_static, mirrored, runtime_uid};
 
@@ -122,10 +123,13 @@ impl Fence {
         for uid in markers.list()? {
             entries.insert(uid, Entry::new(Permit::EXPIRED));
         }
-        let mut tenure = Tenure::default();
+        let State { mut tenure, mut voters, mut witnesses, .. } = State::default();
         if let Some(orders) = Orders::read(&node.config.fencing.state_dir)?
             && orders.boot_id == boot_id
         {
+            (voters, witnesses) = (orders.voters, orders.witnesses);
+            // The previous process may have sent a renewal after it last wrote the orders.
+            witnesses.propose(&voters.keys().copied().collect());
             for (uid, Order { permit, .. }) in orders.pods {
                 let is_armed = permit.allows_start(env::boot_time()) && entries.contains_key(&uid);
                 if is_armed {
@@ -146,7 +150,7 @@ impl Fence {
             namespaces: informers.metadata::<Namespace>(),
             boot_id,
             markers,
-            state: Mutex::new(State { entries, tenure, ..State::default() }),
+            state: Mutex::new(State { entries, tenure, voters, witnesses, ..State::default() }),
             changed: watch::Sender::new(()),
             wants_arming: Arc::default(),
             wants_renewal: Notify::new(),
@@ -253,6 +257,16 @@ impl Fence {
         Hierarchy::of(&self.node.config).pod_in_any_class(uid)
     }
 
+    /// Makes later renewals name `voters` as their witnesses. If that cannot be saved, they keep naming the previous
+    /// ones, whose promises the worker's next process would count.
+    fn set_voters(&self, voters: Voters) {
+        let mut state = self.state.lock();
+        let previous = std::mem::replace(&mut state.voters, voters);
+        if previous != state.voters && self.saving.report(self.publish(&state)).is_none() {
+            state.voters = previous;
+        }
+    }
+
     /// Extends the permits by a renewal or a round of promises that was `sent` at this time.
     fn extend(&self, state: &mut State, sent: Duration) {
         let now = env::boot_time();
@@ -307,10 +321,21 @@ impl Fence {
         for (uid, entry) in &state.entries {
             pods.insert(uid.clone(), Order { permit: entry.permit, cgroups: self.cgroups(uid).into() });
         }
-        let pids_max = self.node.config.pod_pids_max;
-        Orders { boot_id: self.boot_id.clone(), watchdog: config.watchdog.clone(), pids_max, pods }
-            .write(&config.state_dir)
+        let orders = Orders {
+            boot_id: self.boot_id.clone(),
+            watchdog: config.watchdog.clone(),
+            pids_max: self.node.config.pod_pids_max,
+            pods,
+            voters: state.voters.clone(),
+            witnesses: state.witnesses.clone(),
+        };
+        orders.write(&config.state_dir)
     }
+}
+
+/// Returns whether an earlier process of the kubelet with this `config` has left fenced pods.
+pub fn has_fenced_pods(config: &KubeletConfig) -> bool {
+    Markers::below(&config.root_dir).list().is_ok_and(|uids| !uids.is_empty())
 }
 
 fn has_label(object: &impl ResourceExt) -> bool {

@@ -113,6 +113,7 @@ pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, Serve
 pub use cri::{Cri, CriError, ExecOutput, Readiness};
 pub use error::KubeletError;
 pub use fence::enforcer::run as enforce_fence;
+pub use fence::has_fenced_pods;
 pub use host::{FenceHost, MachineInfo, MountGuard, PodHost};
 pub use linux::run_fence_enforcer;
 pub use mounts::unmount_and_remove;

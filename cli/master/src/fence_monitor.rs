@@ -31,7 +31,7 @@ const TIMING: Timing = Timing::STANDARD;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for the masters to answer, which allows for a handshake over a slow link.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Promises that were given before the quorum returned delay fencing by up to one wait.
+/// Promises that a node got before the quorum returned delay its fencing by up to one wait.
 const JOB: Job = Job::new(
     "fence-monitor",
     Impact::Degraded,
@@ -117,7 +117,8 @@ impl Fencer {
 
     /// Fences the nodes that are due, and returns the pause before the next check.
     async fn check(&self, monitor: &mut Monitor, task: &Task) -> Duration {
-        let leadership = if self.store.status().no_leader.is_some() {
+        let status = self.store.status();
+        let leadership = if status.no_leader.is_some() || status.has_nospace_alarm {
             Leadership::Vacant
         } else if self.store.leader_lease().is_some_and(|lease| lease.is_self) {
             Leadership::Here
@@ -137,20 +138,20 @@ impl Fencer {
         if overdue.is_empty() {
             return Ok(());
         }
-        let poll = self.poll(&overdue).await?;
         let mut outcome = Ok(());
-        for renewal in overdue {
+        for (renewal, poll) in self.poll(overdue).await? {
             outcome = outcome.and(self.fence(renewal, &poll).await);
         }
         outcome
     }
 
-    /// Asks the masters for their promises, until all have answered or the answers suffice.
-    async fn poll(&self, overdue: &[&Renewal]) -> Result<Poll> {
+    /// Asks the masters for their promises to each node, until all have answered or the answers suffice.
+    async fn poll<'a>(&self, overdue: Vec<&'a Renewal>) -> Result<Vec<(&'a Renewal, Poll)>> {
         let pki = self.pki.clone();
         let admin = self.files.run(move || Admin::new(&pki, std::iter::empty())).await??;
         let members = self.store.status().members;
-        let mut poll = Poll::start(env::boot_time());
+        let mut polls: Vec<_> =
+            overdue.into_iter().map(|renewal| (renewal, Poll::start(env::boot_time()))).collect();
         let mut answers = FuturesUnordered::new();
         for (member, _) in &members {
             answers.push(admin.post_json::<Answer>(&member.client_url, fencing::PATH, &Question::Status));
@@ -158,16 +159,22 @@ impl Fencer {
         let deadline = Instant::now() + POLL_TIMEOUT;
         while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, answers.next()).await {
             match answer {
-                Ok(answer) => poll.record(TIMING, answer.member, answer.quiet_for, env::boot_time()),
+                Ok(Answer { member, quiet_for, promise_ages, .. }) => {
+                    for (renewal, poll) in &mut polls {
+                        let quiet_for =
+                            promise_ages.as_ref().map_or(quiet_for, |ages| ages.of(&renewal.node));
+                        poll.record(TIMING, member, quiet_for, env::boot_time());
+                    }
+                }
                 Err(error) => {
                     tracing::debug!(error = format!("{error:#}"), "failed to read a master's promises")
                 }
             }
-            if overdue.iter().all(|renewal| renewal.may_be_fenced(TIMING, &poll)) {
+            if polls.iter().all(|(renewal, poll)| renewal.may_be_fenced(TIMING, poll)) {
                 break;
             }
         }
-        Ok(poll)
+        Ok(polls)
     }
 
     async fn fence(&self, renewal: &Renewal, poll: &Poll) -> Result<()> {

@@ -22,9 +22,7 @@ pub(crate) struct FencingHandler {
 }
 
 struct State {
-    all: Promises,
-    /// The promises that may have gone to any copy of any worker: those to older releases, and of an earlier process.
-    unattributed: Promises,
+    promises: Promises,
     /// By node name. A node can add only the name in its certificate.
     nodes: BTreeMap<String, Sightings>,
 }
@@ -32,7 +30,7 @@ struct State {
 impl FencingHandler {
     pub(crate) fn new(store: StoreHandle, cluster_id: String) -> FencingHandler {
         let promises = Promises::after_start(env::boot_time());
-        let state = State { all: promises, unattributed: promises, nodes: BTreeMap::new() };
+        let state = State { promises, nodes: BTreeMap::new() };
         FencingHandler { store, cluster_id, state: Mutex::new(state) }
     }
 
@@ -50,49 +48,48 @@ impl FencingHandler {
         let question: Question = serde_json::from_slice(body)
             .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))?;
         let status = self.store.status();
-        // If a master with a leader promised too, one node could keep all others from being fenced.
-        let may_promise = status.no_leader.is_some();
         let voters = status.members.into_iter().filter(|(_, kind)| *kind == MemberKind::Voter);
         let voters: Voters = voters.map(|(member, _)| (member.id.0, member.client_url)).collect();
         let only_master = if voters.len() == 1 { self.position() } else { None };
         let mut state = self.lock();
         let now = env::boot_time();
+        // A poll looks back for one wait from its start, and is over long before a second wait has passed.
+        state.promises.forget_before(now.saturating_sub(2 * TIMING.wait));
+        let renewal_age = node.and_then(|node| state.nodes.get(node)?.renewal_age(now));
+        // A worker that fails to renew while others can should lose its pods to them. A store without disk space still
+        // accepts the deletion of a Lease, after which a clone would no longer know whom to ask about promises.
+        let may_promise = status.no_leader.is_some() || (status.has_nospace_alarm && renewal_age.is_some());
         let mut answer = Answer {
             member: status.id.0,
             voters,
             is_promise: false,
-            quiet_for: state.all.quiet_for(now),
+            quiet_for: state.promises.quiet_for(None, now),
+            promise_ages: None,
             has_rival: false,
             renewal_age: None,
             only_master,
         };
         match (question, node) {
-            (Question::NodeStatus | Question::PromiseTo(_), None) => {
-                return Err(ApiError::bad_request("only a node can ask about its own fence"));
-            }
+            (Question::Status, None) => answer.promise_ages = Some(state.promises.ages(now)),
+            (_, None) => return Err(ApiError::bad_request("only a node can ask about its own fence")),
             (Question::NodeStatus, Some(node)) => {
-                answer.quiet_for = state.unattributed.quiet_for(now);
-                if let Some(sightings) = state.nodes.get(node) {
-                    answer.renewal_age = sightings.renewal_age(now);
-                    if let Some(age) = sightings.promise_age(now) {
-                        answer.quiet_for = answer.quiet_for.min(age);
-                    }
-                }
+                // A copy cannot discount its own promises, because it may have been cloned while they were in flight.
+                answer.quiet_for = state.promises.quiet_for(Some(node), now);
+                answer.renewal_age = renewal_age;
             }
             (Question::PromiseTo(claim), Some(node)) if may_promise => {
                 answer.is_promise =
                     state.nodes.entry(node.to_owned()).or_default().promise(TIMING, &claim, now);
                 answer.has_rival = !answer.is_promise;
             }
-            (Question::Promise, _) if may_promise => {
-                state.unattributed.promise(now);
-                answer.is_promise = true;
-            }
-            (Question::Status | Question::Promise | Question::PromiseTo(_), _) => {}
+            (Question::Promise, Some(_)) => answer.is_promise = may_promise,
+            (Question::Status | Question::PromiseTo(_), Some(_)) => {}
         }
-        if answer.is_promise && !Mutant::PromiseForgotten.is_active() {
-            state.all.promise(now);
-            answer.quiet_for = state.all.quiet_for(now);
+        if let Some(node) = node
+            && answer.is_promise
+            && !Mutant::PromiseForgotten.is_active()
+        {
+            state.promises.promise(node, now);
         }
         serde_json::to_value(answer).map_err(ApiError::internal)
     }

@@ -91,10 +91,14 @@ async fn join_and_serve(args: &WorkerArgs, host: &dyn WorkerHost) -> Result<()> 
         user_agent: format!("xebec-worker/{}", env!("CARGO_PKG_VERSION")),
         request_timeout: REQUEST_TIMEOUT,
     };
+    let (serving, serving_cert) = watch::channel(certificates.serving.clone());
+    let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert, ca.subscribe())?;
+    // The permits of fenced pods are running out, and the kubelet can have them extended without a leader.
+    let wait = if kubelet::has_fenced_pods(&kubelet_config) { Duration::ZERO } else { CONNECT_WAIT };
     let heartbeats = host.heartbeats();
-    let connection = match heartbeats.spawn(connect(config.clone(), CONNECT_WAIT)).await? {
+    let connection = match heartbeats.spawn(connect(config.clone(), wait)).await? {
         Err(error @ ConnectError::Unreachable { .. }) => {
-            tracing::warn!(%error, "no master is reachable; running static pods only until one is");
+            tracing::warn!(%error, "found no leader yet; starting only static pods until there is one");
             let _runtime = heartbeats.enter();
             connect_lazy(config)?
         }
@@ -103,9 +107,7 @@ async fn join_and_serve(args: &WorkerArgs, host: &dyn WorkerHost) -> Result<()> 
 
     let stop = CancellationToken::new();
     let stopped = host.listen_for_stop(ip, shutdown.clone())?;
-    let (serving, serving_cert) = watch::channel(certificates.serving.clone());
     let informers = Arc::new(Informers::new(connection.client()));
-    let mut kubelet_config = kubelet_config(args, &name, ip, &response, serving_cert, ca.subscribe())?;
     kubelet_config.shutdown = shutdown;
     let client_tls = watch::Sender::new(tls(&certificates.client));
     kubelet_config.fencing.tls = Some(client_tls.subscribe());

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fencing::{Claim, Holder, Poll, Right, Sightings, Stamp, Tenure, Timing, Witnesses};
+use fencing::{Claim, Holder, Poll, Promises, Right, Sightings, Stamp, Tenure, Timing, Witnesses};
 use stateright::{Model, Property};
 
 use crate::{Bounds, Rule};
@@ -15,6 +15,7 @@ const TICK: Duration = Duration::from_secs(1);
 const TIMING: Timing = Timing { permit: Duration::from_secs(2), wait: Duration::from_secs(2) };
 /// Leaves time for a takeover after one extension.
 const END: Duration = Duration::from_secs(3);
+const NODE: &str = "node";
 
 pub(crate) struct Clones(pub(crate) Bounds);
 
@@ -35,7 +36,7 @@ pub(crate) struct State {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Master {
     sightings: Sightings,
-    started: Duration,
+    promises: Promises,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -108,8 +109,7 @@ impl Clones {
         }
         let mut poll = Poll::start(state.now);
         for (id, master) in (0..).zip(&state.masters) {
-            let promised = master.sightings.promise_age(state.now);
-            poll.record(TIMING, id, promised.unwrap_or(state.now - master.started), state.now);
+            poll.record(TIMING, id, master.promises.quiet_for(Some(NODE), state.now), state.now);
         }
         let polls =
             self.0.has(if right == Right::Wait { Rule::TakeoverPolls } else { Rule::ResumptionPolls });
@@ -178,7 +178,10 @@ impl Model for Clones {
             has_quorum: true,
             lease,
             committed_at: now,
-            masters: vec![Master { sightings: Sightings::default(), started: now }; self.0.voters],
+            masters: vec![
+                Master { sightings: Sightings::default(), promises: Promises::after_start(now) };
+                self.0.voters
+            ],
             hosts: vec![host],
             overlap_end: now,
         };
@@ -254,6 +257,7 @@ impl Model for Clones {
                 let round = state.hosts[host].round.as_mut()?;
                 let is_granted = state.masters[master].sightings.promise(TIMING, &round.claim, now);
                 if is_granted || !self.0.has(Rule::PromisesGoToOneCopy) {
+                    state.masters[master].promises.promise(NODE, now);
                     round.promised.insert(master as u64);
                 }
             }
@@ -264,7 +268,8 @@ impl Model for Clones {
             }
             Action::Restart(master) => {
                 state.count_fault();
-                state.masters[master] = Master { sightings: Sightings::default(), started: now };
+                state.masters[master] =
+                    Master { sightings: Sightings::default(), promises: Promises::after_start(now) };
             }
         }
         Some(state)

@@ -94,6 +94,10 @@ pub enum Rule {
     PromisesReviveNothing,
     /// A worker counts no promises while its Lease may name other witnesses.
     WitnessesAreCommitted,
+    /// A worker saves new voters before a renewal names them.
+    VotersAreSavedFirst,
+    /// A worker that restarts counts its saved witnesses only if they are its saved voters.
+    SavedWitnessesMatchVoters,
     /// The leader asks a majority of the witnesses before it fences.
     MajorityConsents,
     /// Their answers cover the same interval.
@@ -191,7 +195,9 @@ impl Rule {
         Rule::TiesAreBroken,
     ];
     /// The rules that [`check_promises`] depends on.
-    pub const PROMISES: [Rule; 8] = [
+    pub const PROMISES: [Rule; 10] = [
+        Rule::VotersAreSavedFirst,
+        Rule::SavedWitnessesMatchVoters,
         Rule::PromiseCountsForItsRound,
         Rule::PromisesBlockEveryMajority,
         Rule::PromiseCountsFromAsking,

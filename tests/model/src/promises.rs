@@ -1,5 +1,5 @@
 //! A worker that has an armed pod and lives on promises, while a leader tries to fence it. Any master may promise or
-//! restart at any time, which covers every partition.
+//! restart at any time, which covers every partition and every full disk. The worker's process may restart too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,6 +12,8 @@ use crate::{Bounds, Rule};
 const TICK: Duration = Duration::from_secs(1);
 /// Promises must not use up any of the margin, so there is none.
 const TIMING: Timing = Timing { permit: Duration::from_secs(2), wait: Duration::from_secs(2) };
+const NODE: &str = "node";
+const OTHER_NODE: &str = "other";
 
 pub(crate) struct QuorumLoss(pub(crate) Bounds);
 
@@ -22,6 +24,8 @@ pub(crate) struct State {
     masters: Vec<Promises>,
     permit: Permit,
     witnesses: Witnesses,
+    /// The voters and the witnesses that the worker has last saved.
+    saved: (BTreeSet<u64>, Witnesses),
     round: Option<Round>,
     /// The witnesses that the committed renewal names.
     named: BTreeSet<u64>,
@@ -47,7 +51,10 @@ pub(crate) enum Action {
     StartPoll,
     Answer(u8),
     Restart(u8),
-    /// A renewal that names other witnesses commits, and its acknowledgment is lost.
+    /// A master promises to another node, and forgets to whom its earlier promises went.
+    PromiseToOther(u8),
+    RestartWorker,
+    /// A renewal that names other witnesses commits, and its acknowledgment is lost. Only the new voters were saved.
     ChangeWitnesses,
 }
 
@@ -86,6 +93,7 @@ impl Model for QuorumLoss {
             faults: 0,
             masters: vec![Promises::after_start(now); self.0.voters],
             permit: Permit::confirmed(TIMING, now),
+            saved: (named.clone(), witnesses.clone()),
             witnesses,
             round: None,
             named,
@@ -96,7 +104,7 @@ impl Model for QuorumLoss {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        actions.extend([Action::StartRound, Action::EndRound]);
+        actions.extend([Action::StartRound, Action::EndRound, Action::RestartWorker]);
         if state.now.as_secs() <= self.0.terms {
             actions.push(Action::Tick);
         }
@@ -107,7 +115,8 @@ impl Model for QuorumLoss {
         let masters = (0..).take(self.0.voters);
         actions.extend(masters.clone().flat_map(|master| [Action::Promise(master), Action::Answer(master)]));
         if state.faults < self.0.faults {
-            actions.extend(masters.map(Action::Restart));
+            actions
+                .extend(masters.flat_map(|master| [Action::Restart(master), Action::PromiseToOther(master)]));
             actions.push(Action::ChangeWitnesses);
         }
     }
@@ -126,7 +135,7 @@ impl Model for QuorumLoss {
             }
             Action::Promise(master) => {
                 state.round.as_mut()?.promised.insert(master.into());
-                state.masters[usize::from(master)].promise(now);
+                state.masters[usize::from(master)].promise(NODE, now);
             }
             Action::EndRound => self.end_round(&mut state)?,
             Action::StartPoll => {
@@ -134,7 +143,7 @@ impl Model for QuorumLoss {
                 state.poll_started = now;
             }
             Action::Answer(master) => {
-                let quiet_for = state.masters[usize::from(master)].quiet_for(now);
+                let quiet_for = state.masters[usize::from(master)].ages(now).of(NODE);
                 let received =
                     if self.0.has(Rule::AnswersCoverOneInterval) { now } else { state.poll_started };
                 state.poll.as_mut()?.record(TIMING, master.into(), quiet_for, received);
@@ -144,12 +153,29 @@ impl Model for QuorumLoss {
                 let last = if self.0.has(Rule::StartCountsAsPromise) { now } else { Duration::ZERO };
                 state.masters[usize::from(master)] = Promises::after_start(last);
             }
+            Action::PromiseToOther(master) => {
+                state.faults += 1;
+                let promises = &mut state.masters[usize::from(master)];
+                promises.forget_before(now.saturating_sub(TICK));
+                promises.promise(OTHER_NODE, now);
+            }
+            Action::RestartWorker => {
+                let (voters, witnesses) = &state.saved;
+                state.round = None;
+                state.witnesses = witnesses.clone();
+                if self.0.has(Rule::SavedWitnessesMatchVoters) {
+                    state.witnesses.propose(voters);
+                }
+            }
             // It would make the write of a running poll fail.
             Action::ChangeWitnesses if state.poll.is_some() => return None,
             Action::ChangeWitnesses => {
                 state.faults += 1;
                 state.named = BTreeSet::from([0]);
                 state.seen = now;
+                if self.0.has(Rule::VotersAreSavedFirst) {
+                    state.saved.0 = state.named.clone();
+                }
                 if self.0.has(Rule::WitnessesAreCommitted) {
                     state.witnesses.propose(&state.named);
                 }

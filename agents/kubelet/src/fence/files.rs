@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use component_base::env;
-use fencing::{Permit, Tenure};
+use fencing::{Permit, Tenure, Voters, Witnesses};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,12 @@ pub(super) struct Orders {
     pub(super) pids_max: Option<u32>,
     /// By UID.
     pub(super) pods: BTreeMap<String, Order>,
+    /// For the worker's next process: the masters that every renewal has named since these orders were written.
+    #[serde(default)]
+    pub(super) voters: Voters,
+    /// For the same process: the masters whose promises counted when these orders were written.
+    #[serde(default)]
+    pub(super) witnesses: Witnesses,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -100,13 +106,12 @@ impl Markers {
     }
 
     pub(super) fn list(&self) -> io::Result<Vec<String>> {
-        match fs::read_dir(&self.0) {
-            Ok(entries) => {
-                entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(failed_to("read", &self.0)(error)),
-        }
+        let entries = if_present(fs::read_dir(&self.0)).map_err(failed_to("read", &self.0))?;
+        entries
+            .into_iter()
+            .flatten()
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
     }
 
     pub(super) async fn add(&self, uids: Vec<String>) -> io::Result<()> {

@@ -37,7 +37,7 @@ pub(crate) async fn follow_voters(fence: Arc<Fence>, client: Client, task: Task)
         }
         match task.report(ask_leader(&client, &Question::Status).await) {
             Some(answer) => {
-                fence.state.lock().voters = answer.voters;
+                fence.set_voters(answer.voters);
                 sleep(VOTERS_INTERVAL).await;
             }
             None => sleep(renewal::INTERVAL).await,
@@ -86,7 +86,7 @@ async fn round(fence: &Fence) {
             fence.extend(&mut state, sent);
             tracing::info!(
                 masters = promised.len(),
-                "no quorum; fenced pods keep running on the masters' promises"
+                "the masters have no quorum or no disk space; fenced pods keep running on their promises"
             );
             return;
         }

@@ -6,6 +6,7 @@ mod copies;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -17,6 +18,7 @@ use crate::fixtures::{
     TIMEOUT, create_namespace, get, object, pod, template, wait_for_event, wait_for_value,
 };
 use crate::networking::routed::FarWorker;
+use crate::stress::disk::OnImage;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario { name: "fencing::frozen_worker", run: frozen_worker }];
 /// These wait for many deadlines, and a host that stalls for one would stop the pods that they expect to run.
@@ -27,6 +29,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "fencing::restarts_stop_no_pod", run: restarts_stop_no_pod },
     Scenario { name: "fencing::late_label", run: late_label },
     Scenario { name: "fencing::quorum_loss", run: quorum_loss },
+    Scenario { name: "fencing::full_disks", run: full_disks },
     Scenario { name: "fencing::volume_moves", run: volume_moves },
     Scenario { name: "fencing::unusable_device", run: unusable_device },
     Scenario { name: "fencing::cloned_disk", run: copies::cloned_disk },
@@ -47,7 +50,7 @@ const OPT_IN: &str = "xebec.io/fencing=true";
 const OPT_OUT: &str = "xebec.io/fencing-";
 
 pub(crate) struct Fixture {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: Arc<Cluster>,
     kubectl: Kubectl,
     shared: PathBuf,
 }
@@ -57,7 +60,8 @@ impl Fixture {
         Fixture::on(Cluster::up(&["--masters", masters, "--workers", workers])?)
     }
 
-    pub(crate) fn on(cluster: Cluster) -> Result<Fixture> {
+    pub(crate) fn on(cluster: impl Into<Arc<Cluster>>) -> Result<Fixture> {
+        let cluster = cluster.into();
         let kubectl = create_namespace(&cluster.kubectl()?, "db")?;
         Ok(Fixture { shared: cluster.dir().with_file_name("shared"), cluster, kubectl })
     }
@@ -116,6 +120,13 @@ impl Fixture {
         let before = fs::metadata(self.shared.join("log"))?.len();
         std::thread::sleep(SILENCE);
         Ok(fs::metadata(self.shared.join("log"))?.len() > before)
+    }
+
+    fn wait_for_stop(&self) -> Result<()> {
+        eventually("the writer has stopped", FAILOVER, || {
+            ensure!(!self.is_writing()?, "it runs");
+            Ok(())
+        })
     }
 
     /// Lets every deadline pass, and checks that the first writer still runs.
@@ -303,11 +314,11 @@ fn late_label() -> Result<()> {
     fixture.expect_failover(&node, fail, || fixture.drill(&["heal"]))
 }
 
-/// The promises of two masters keep the pod running, and that of one does not.
+/// The promises of two masters keep the pod running, even across restarts of its worker. That of one does not.
 fn quorum_loss() -> Result<()> {
     let fixture = Fixture::new("3", "1")?;
     let cluster = &fixture.cluster;
-    fixture.start_fenced_writer()?;
+    let node = fixture.start_fenced_writer()?;
     let uid = get(&fixture.kubectl, WRITER, ".metadata.uid")?;
     let nft = |script: &str| run(Command::new("nft").arg(script))?.ok();
     nft("add table inet peers; add chain inet peers input { type filter hook input priority 0; }; \
@@ -316,11 +327,12 @@ fn quorum_loss() -> Result<()> {
         cluster.pause("master-3")?;
         fixture.expect_no_stop()?;
         ensure!(fixture.kubectl.create_config_map("written").is_err(), "there is a quorum");
+        for signal in ["TERM", "KILL"] {
+            fixture.restart(&node, signal)?;
+            fixture.expect_no_stop().with_context(|| format!("after SIG{signal}"))?;
+        }
         cluster.pause("master-2")?;
-        eventually("the writer has stopped", FAILOVER, || {
-            ensure!(!fixture.is_writing()?, "it runs");
-            Ok(())
-        })?;
+        fixture.wait_for_stop()?;
         cluster.signal("master-2", "CONT")?;
         ensure!(!fixture.is_writing()? && !fixture.is_writing()?, "promises have restarted the writer");
         Ok(())
@@ -330,6 +342,34 @@ fn quorum_loss() -> Result<()> {
     fixture.wait_for_writers(2)?;
     ensure!(get(&fixture.kubectl, WRITER, ".metadata.uid")? == uid, "the pod was replaced");
     Ok(())
+}
+
+/// Masters without disk space keep the pod running and report their problem. Afterwards, they fence as usual.
+/// Their promises end if the Lease is deleted, because a clone would then not wait for them.
+fn full_disks() -> Result<()> {
+    let disk = OnImage::up("masters", 2 << 30, &["--masters", "3", "--workers", "2"])?;
+    let fixture = Fixture::on(disk.cluster.clone())?;
+    let node = fixture.start_fenced_writer()?;
+    disk.image.fill(0)?;
+    // The second wait outlasts the grace period of the nodes.
+    fixture.expect_no_stop()?;
+    fixture.expect_no_stop()?;
+    let status = fixture.cluster.status()?;
+    ensure!(status["verdict"] == "full" && status.to_string().contains("NOSPACE alarm on"), "{status}");
+    disk.image.empty()?;
+    fixture.expect_no_stop()?;
+    fixture.expect_failover(&node, || fixture.drill(&["cut", &node]), || fixture.drill(&["heal"]))?;
+
+    let node = get(&fixture.kubectl, WRITER, ".spec.nodeName")?;
+    disk.image.fill(64 << 20)?;
+    eventually("the store refuses new data", TIMEOUT, || {
+        ensure!(fixture.cluster.status()?["verdict"] == "full", "the verdict is another");
+        Ok(())
+    })?;
+    fixture.kubectl.within("kube-node-lease").ok(&["delete", "lease", &node])?;
+    fixture.wait_for_stop()?;
+    disk.image.empty()?;
+    fixture.wait_for_writers(3)
 }
 
 /// An exclusive CSI volume that the failed node lists as in use is attached to the replacement's node.

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::fixtures::{create_namespace, server, shared};
 
 mod clock_skew;
-mod disk;
+pub(crate) mod disk;
 mod many_pods;
 mod partition;
 

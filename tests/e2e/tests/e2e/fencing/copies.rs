@@ -167,7 +167,7 @@ pub(super) fn cloned_without_quorum() -> Result<()> {
     nft("add table inet peers; add chain inet peers input { type filter hook input priority 0; }; \
          add rule inet peers input tcp dport 2380 drop")?;
     let outcome = (|| {
-        wait_for_log(&worker_log(cluster), "keep running on the masters' promises")?;
+        wait_for_log(&worker_log(cluster), "keep running on their promises")?;
         let early = copy_claim(cluster)?;
         fixture.expect_no_stop()?;
         ensure!(count_promises(cluster, &early)? < 2, "both copies have a majority");

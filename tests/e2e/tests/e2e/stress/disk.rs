@@ -23,15 +23,15 @@ const FULL: Duration = Duration::from_secs(60);
 
 /// A cluster with a dedicated file system mounted inside its directory. On drop, the file system is unmounted
 /// after the cluster stops and before its directory is deleted.
-pub(super) struct OnImage {
-    image: DiskImage,
-    pub(super) cluster: Arc<Cluster>,
+pub(crate) struct OnImage {
+    pub(crate) image: DiskImage,
+    pub(crate) cluster: Arc<Cluster>,
     // Deletes the directories on drop.
     _dirs: [tempfile::TempDir; 2],
 }
 
 impl OnImage {
-    fn up(mounted_at: &str, bytes: u64, flags: &[&str]) -> Result<OnImage> {
+    pub(crate) fn up(mounted_at: &str, bytes: u64, flags: &[&str]) -> Result<OnImage> {
         OnImage::up_with(&std::env::temp_dir(), mounted_at, bytes, flags)
     }
 
