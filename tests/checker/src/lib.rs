@@ -42,6 +42,7 @@ mod serial_order;
 pub mod sets;
 pub mod starvation;
 pub mod store_leases;
+pub mod store_outage;
 pub mod tenures;
 pub mod verdict;
 pub mod watches;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use checker::cluster::*;
 use checker::convergence::{Snapshot, differences};
-use checker::{Fault, History, LeaseClaim};
+use checker::{Fault, History, LeaseClaim, store_outage};
 use serde_json::json;
 
 const SECOND: u64 = 1_000_000_000;
@@ -38,6 +38,23 @@ fn node_is_lost_only_after_its_grace_period() {
     let lost_at = |at| [heartbeat.clone(), update(CONTROLLERS, "/api/v1/nodes/a/status", at)];
     assert!(check_lost_nodes(&two_terms(), &lost_at(60)).is_pass());
     assert!(!check_lost_nodes(&two_terms(), &lost_at(35)).is_pass());
+}
+
+#[test]
+fn only_a_silent_worker_loses_its_pods_in_a_store_outage_and_is_then_fenced() {
+    let check = |self_fenced: &str, user, at| {
+        let episode = store_outage::Episode {
+            until: 30 * SECOND,
+            silent_worker: Some("a".to_owned()),
+            self_fenced_workers: vec![self_fenced.to_owned()],
+        };
+        let lease = format!("/namespaces/kube-node-lease/leases/{self_fenced}");
+        store_outage::check(&episode, &[update(user, &lease, at)]).is_pass()
+    };
+    assert!(check("a", CONTROLLERS, 40));
+    assert!(!check("a", CONTROLLERS, 50));
+    assert!(!check("a", "system:node:a", 40));
+    assert!(!check("b", CONTROLLERS, 40));
 }
 
 #[test]

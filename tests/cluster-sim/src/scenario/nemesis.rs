@@ -5,6 +5,7 @@ mod injection;
 mod members;
 mod network;
 mod overload;
+mod store_outage;
 
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
@@ -54,7 +55,7 @@ async fn apply(kind: Kind, fault: &mut Injection<'_>) -> Result<()> {
         Kind::ThinLink => network::thin_link(fault).await,
         Kind::Reset => network::reset(fault).await,
         Kind::Kill | Kind::Restart | Kind::PowerCut => hosts::stop(fault, kind).await?,
-        Kind::Pause => hosts::pause(fault).await,
+        Kind::Pause | Kind::PauseWorker => hosts::pause(fault, kind).await,
         Kind::Stutter => hosts::stutter(fault).await,
         Kind::KillChild => hosts::kill_child(fault).await,
         Kind::StaleControllers => hosts::stale_controllers(fault).await,
@@ -68,6 +69,7 @@ async fn apply(kind: Kind, fault: &mut Injection<'_>) -> Result<()> {
         Kind::ExtraMaster => members::extra_master(fault).await?,
         Kind::CloneWorker => members::clone_worker(fault).await?,
         Kind::CloneMaster => members::clone_master(fault).await?,
+        Kind::StoreOutage => store_outage::stop_writes(fault).await,
         Kind::Overload => Box::pin(overload::flood(fault)).await?,
     }
     Ok(())

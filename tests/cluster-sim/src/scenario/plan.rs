@@ -13,12 +13,10 @@ use crate::cluster::Config;
 
 /// The largest error of a clock's rate. CONSISTENCY.md assumes that two clocks differ by less than 4 %.
 const DRIFT_PPM_MAX: i32 = 19_000;
-/// One seed in this many has an overload, which takes as long to simulate as all the rest of a run.
-const SEEDS_PER_OVERLOAD: u8 = 8;
-/// An overload outlasts a fence's deadline and the patience of the holder's watchdog.
-const OVERLOAD_DURATION: Duration = Duration::from_secs(25);
-/// The time for an overload and the recovery from it.
-const OVERLOAD_SLOT: Duration = Duration::from_secs(50);
+/// An episode is a fault with rules of its own. It outlasts a fence's deadline and the patience of the holder's watchdog.
+const EPISODE_DURATION: Duration = Duration::from_secs(25);
+/// The time for an episode and the recovery from it.
+const EPISODE_SLOT: Duration = Duration::from_secs(50);
 
 /// The options of `xebec sim cluster`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,6 +60,7 @@ pub(crate) enum Kind {
     Restart,
     PowerCut,
     Pause,
+    PauseWorker,
     Stutter,
     KillChild,
     StaleControllers,
@@ -77,12 +76,13 @@ pub(crate) enum Kind {
     ExtraMaster,
     CloneWorker,
     CloneMaster,
+    StoreOutage,
     Overload,
 }
 
 impl Kind {
-    /// Every kind but [`Kind::Overload`], with the weight of its choice.
-    const WEIGHTS: [(Kind, usize); 29] = [
+    /// Every kind but the episodes, with the weight of its choice.
+    const WEIGHTS: [(Kind, usize); 30] = [
         (Kind::IsolateMaster, 3),
         (Kind::IsolateWorker, 6),
         (Kind::Split, 2),
@@ -97,6 +97,7 @@ impl Kind {
         (Kind::Restart, 2),
         (Kind::PowerCut, 3),
         (Kind::Pause, 3),
+        (Kind::PauseWorker, 4),
         (Kind::Stutter, 2),
         (Kind::KillChild, 1),
         (Kind::StaleControllers, 3),
@@ -125,6 +126,7 @@ impl Kind {
     fn durations(self) -> &'static [Range<u64>] {
         match self {
             Kind::IsolateWorker => &[2_000..14_000, 14_000..30_000, 52_000..60_000, 52_000..75_000],
+            Kind::PauseWorker => &[52_000..60_000, 52_000..75_000],
             Kind::LoseQuorum => &[2_000..14_000, 14_000..25_000, 20_000..35_000],
             Kind::HungControllers => &[2_000..30_000, 36_000..45_000, 36_000..60_000],
             _ => &[100..2_000, 2_000..14_000, 14_000..30_000, 36_000..75_000],
@@ -185,9 +187,17 @@ impl Plan {
         let mut disaster = disasters.get(random.usize(..3 * disasters.len())).copied();
         let duration = Duration::from_secs(options.seconds);
         let mut faults = draw_faults(&mut random, duration);
-        if duration >= OVERLOAD_SLOT && random.u8(..SEEDS_PER_OVERLOAD) == 0 {
-            cluster.has_store_threads = true;
-            add_overload(&mut faults, &mut random, duration);
+        let episode = match random.u8(..8) {
+            // An overload is rare, because it takes as long to simulate as all the rest of a run.
+            0 => Some(Kind::Overload),
+            1 | 2 => Some(Kind::StoreOutage),
+            _ => None,
+        };
+        if let Some(kind) = episode
+            && duration >= EPISODE_SLOT
+        {
+            cluster.has_store_threads = kind == Kind::Overload;
+            add_episode(kind, &mut faults, &mut random, duration);
         }
         if let Some(kept) = &options.faults {
             faults.retain(|fault| kept.contains(&fault.number));
@@ -226,22 +236,16 @@ fn draw_faults(random: &mut Rng, end: Duration) -> Vec<PlannedFault> {
     faults
 }
 
-/// Adds an overload, either before all other faults, where stricter rules apply, or among them.
-fn add_overload(faults: &mut Vec<PlannedFault>, random: &mut Rng, end: Duration) {
+/// Adds an episode, either before all other faults, where stricter rules apply, or among them.
+fn add_episode(kind: Kind, faults: &mut Vec<PlannedFault>, random: &mut Rng, end: Duration) {
     let number = faults.len() + 1;
     let at = if random.bool() {
-        faults.retain(|fault| fault.at > OVERLOAD_SLOT);
+        faults.retain(|fault| fault.at > EPISODE_SLOT);
         Duration::ZERO
     } else {
-        (end - OVERLOAD_SLOT).mul_f64(random.f64())
+        (end - EPISODE_SLOT).mul_f64(random.f64())
     };
-    faults.push(PlannedFault {
-        number,
-        kind: Kind::Overload,
-        at,
-        duration: OVERLOAD_DURATION,
-        seed: random.u64(..),
-    });
+    faults.push(PlannedFault { number, kind, at, duration: EPISODE_DURATION, seed: random.u64(..) });
 }
 
 /// Returns one of `choices`, which must not be empty.

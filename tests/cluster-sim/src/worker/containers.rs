@@ -37,6 +37,8 @@ pub(crate) struct ContainerRun {
     pub(crate) started: Duration,
     /// When it ended, or `None` if it still runs.
     pub(crate) ended: Option<Duration>,
+    /// Whether it ended because the permit of its fenced pod did.
+    pub(crate) was_killed_by_fence: bool,
 }
 
 /// The cgroup of a pod.
@@ -133,6 +135,14 @@ impl Containers {
             container.end(&mut self.runs, self.now, KILLED);
             self.changed.notify_one();
         }
+    }
+
+    /// Ends the processes of a fenced pod that has no permit.
+    pub(super) fn enforce_fence(&mut self, pod_uid: &str) {
+        for run in self.runs.iter_mut().filter(|run| run.uid == pod_uid && run.ended.is_none()) {
+            run.was_killed_by_fence = true;
+        }
+        self.kill_sandboxes(KILLED, |sandbox| sandbox.pod_uid == pod_uid);
     }
 
     /// Ends the selected sandboxes, and their containers with `exit_code`.

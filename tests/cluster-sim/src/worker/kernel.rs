@@ -13,7 +13,7 @@ use kubelet::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
-use super::containers::{Containers, KILLED};
+use super::containers::Containers;
 use super::services::ServiceRules;
 use crate::world::{self, Host, Process};
 
@@ -182,7 +182,7 @@ impl FenceHost for Kernel {
     }
 
     fn kill_processes(&self, cgroup: &str) {
-        self.containers().kill_sandboxes(KILLED, |sandbox| sandbox.pod_uid == pod_uid(cgroup));
+        self.containers().enforce_fence(pod_uid(cgroup));
     }
 
     fn seal(&self, cgroup: &str) {

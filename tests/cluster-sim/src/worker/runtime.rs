@@ -226,6 +226,7 @@ impl Cri for Runtime {
                 .collect(),
             started: world::now(),
             ended: None,
+            was_killed_by_fence: false,
         });
         if cgroup.completing.contains(&name) {
             state.exit_after(id, draw(WORK_MILLIS));

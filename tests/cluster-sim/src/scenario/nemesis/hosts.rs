@@ -39,8 +39,8 @@ pub(super) async fn stop(fault: &mut Injection<'_>, kind: Kind) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn pause(fault: &mut Injection<'_>) {
-    let nodes = [fault.node()];
+pub(super) async fn pause(fault: &mut Injection<'_>, kind: Kind) {
+    let nodes = [if kind == Kind::PauseWorker { fault.worker() } else { fault.node() }];
     if let (true, Some(process)) = (fault.claim(&nodes), nodes[0].process()) {
         process.pause();
         fault.expect_notice(&nodes);

@@ -40,12 +40,7 @@ pub(super) async fn isolate_worker(fault: &mut Injection<'_>) {
 /// running on the masters' promises.
 pub(super) async fn lose_quorum(fault: &mut Injection<'_>) {
     let masters = fault.context.cluster.masters();
-    // A master that has joined later is cut off too. Otherwise it could lead the others, and nothing would be broken.
-    let mut hosts = fault.context.cluster.nodes();
-    hosts.retain(|node| node.machine().is_none());
-    let hosts = indexes(&hosts);
-    let links = hosts.iter().flat_map(|from| hosts.iter().map(|to| (*from, *to)));
-    fault.cut(links.filter(|(from, to)| from != to).collect());
+    fault.cut(links_among_masters(fault));
     fault.expect_notice(&masters);
     fault.last("cut all links between", &masters).await;
     fault.end();
@@ -67,9 +62,24 @@ pub(super) async fn split(fault: &mut Injection<'_>) {
 }
 
 async fn isolate(fault: &mut Injection<'_>, side: &[Arc<Node>]) {
-    fault.cut(separate(fault.context.cluster.nodes().len() + LATER_HOSTS_MAX, &indexes(side)));
+    fault.cut(links_around(fault, side));
     fault.expect_notice(side);
     fault.last("cut off", side).await;
+}
+
+/// Returns the links between `side` and all other hosts.
+pub(super) fn links_around(fault: &Injection<'_>, side: &[Arc<Node>]) -> Vec<Link> {
+    separate(fault.context.cluster.nodes().len() + LATER_HOSTS_MAX, &indexes(side))
+}
+
+/// Returns the links between any two masters. That includes a master that has joined later, which could otherwise lead
+/// the others.
+pub(super) fn links_among_masters(fault: &Injection<'_>) -> Vec<Link> {
+    let mut hosts = fault.context.cluster.nodes();
+    hosts.retain(|node| node.machine().is_none());
+    let hosts = indexes(&hosts);
+    let links = hosts.iter().flat_map(|from| hosts.iter().map(|to| (*from, *to)));
+    links.filter(|(from, to)| from != to).collect()
 }
 
 /// Cuts one link of a master, while both ends reach everybody else.
