@@ -121,10 +121,12 @@ pub fn findings(masters: &[(&str, &Pressure)]) -> Vec<Finding> {
         }
         if let Some(shortage) = pressure.disk {
             let state = match shortage {
-                Shortage::Full => "the store refuses new data; free space on the masters' disks",
-                _ => "its disk is nearly full; free space there",
+                Shortage::Full => "the store refuses new data for lack of disk space; check every master",
+                _ => &format!("{name} lacks disk space; check it"),
             };
-            findings.push(Finding { shortage, message: format!("NOSPACE alarm on {name}: {state}") });
+            let message =
+                format!("NOSPACE alarm: {state} with `df -h`, and make room for its data directory");
+            findings.push(Finding { shortage, message });
         }
     }
     findings.extend(fullest(masters).and_then(space_finding));

@@ -27,7 +27,7 @@ pub fn write_error(error: &WriteError) -> ApiError {
         WriteError::NoSpace(reason) => ApiError::new(
             507,
             StatusReason::InternalError,
-            format!("the store is full; delete objects to free space: {reason}"),
+            format!("the store is full; delete objects, or other files if a disk is full: {reason}"),
         ),
         WriteError::Stopped(_) => ApiError::service_unavailable(error.to_string()),
         WriteError::Compacted { .. }

@@ -355,7 +355,7 @@ fn full_disks() -> Result<()> {
     fixture.expect_no_stop()?;
     fixture.expect_no_stop()?;
     let status = fixture.cluster.status()?;
-    ensure!(status["verdict"] == "full" && status.to_string().contains("NOSPACE alarm on"), "{status}");
+    ensure!(status["verdict"] == "full" && status.to_string().contains("lack of disk space"), "{status}");
     disk.image.empty()?;
     fixture.expect_no_stop()?;
     fixture.expect_failover(&node, || fixture.drill(&["cut", &node]), || fixture.drill(&["heal"]))?;

@@ -86,7 +86,7 @@ fn full_disk_is_a_warning_until_it_stops_writes() {
         let report = Report { quorum: true, members, leader_lease, nodes: node(true), ..Report::default() };
         let (verdict, reasons) = judge(&report);
         let text = reasons.concat() + &warnings(&report).concat();
-        assert_eq!((verdict, text.contains("NOSPACE alarm on a")), (expected, disk.is_some()), "{text}");
+        assert_eq!((verdict, text.contains("NOSPACE alarm")), (expected, disk.is_some()), "{text}");
     }
 }
 
