@@ -137,7 +137,8 @@ async fn every_list_map_and_integer_of_the_workload_kinds_has_linear_cost() {
                 assert!(reply.code < 500, "{name} {path:?}: {}", reply.json());
                 assert!(bytes < 16 * MIB, "{name} {path:?}: {bytes} bytes");
                 accepted += usize::from(reply.code == 201 && size == SIZES[2]);
-                *cost = bytes;
+                // The server's startup ends on another thread, and what follows it can fall into one measurement.
+                *cost = bytes.min(measured(api.post(&url, &object)).await.1);
             }
             assert_linear(&format!("{name} {path:?}"), costs);
             fields += 1;
