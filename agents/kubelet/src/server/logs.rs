@@ -28,6 +28,7 @@ use crate::server::channels::{self, Upgrading};
 use crate::server::query::Query;
 use crate::server::response::HttpError;
 use crate::server::state::{Server, observed};
+use crate::tree::if_present;
 
 /// Poll interval for a followed file.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -189,12 +190,8 @@ impl Log {
         options: &LogOptions,
         to: &mpsc::Sender<io::Result<Bytes>>,
     ) -> io::Result<()> {
-        let mut file = match File::open(&self.path).await {
-            Ok(file) => file,
-            // A container that never started has no log file.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(error),
-        };
+        // A container that never started has no log file.
+        let Some(mut file) = if_present(File::open(&self.path).await)? else { return Ok(()) };
         if let Some(lines) = options.tail_lines {
             let from = tail_offset(&mut file, lines).await?;
             file.seek(SeekFrom::Start(from)).await?;
