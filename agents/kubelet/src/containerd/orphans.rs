@@ -128,6 +128,13 @@ pub(super) async fn remove_orphaned_containers(cri: &RemoteRuntime, pid_file: &P
     Ok(())
 }
 
+/// Lists containerd's records of sandboxes. Unlike the CRI, it includes those that are still being set up.
+pub(super) async fn sandbox_records(cri: &RemoteRuntime) -> Result<Vec<Container>, CriError> {
+    let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
+    let filters = vec!["labels.\"io.cri-containerd.kind\"==sandbox".to_owned()];
+    Ok(containers.list(namespaced(ListContainersRequest { filters })).await?.into_inner().containers)
+}
+
 /// Removes network namespaces that a previous containerd created and that no sandbox references. containerd
 /// records a sandbox's namespace only after creating it, so a kill in between leaks it.
 pub(super) async fn remove_orphaned_netns(
@@ -135,11 +142,7 @@ pub(super) async fn remove_orphaned_netns(
     dirs: &[PathBuf],
     pid_file: &Path,
 ) -> Result<(), CriError> {
-    let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
-    let filters = vec!["labels.\"io.cri-containerd.kind\"==sandbox".to_owned()];
-    let listed =
-        containers.list(namespaced(ListContainersRequest { filters })).await?.into_inner().containers;
-    let specs = listed.into_iter().filter_map(|sandbox| sandbox.spec);
+    let specs = sandbox_records(cri).await?.into_iter().filter_map(|sandbox| sandbox.spec);
     let specs: Vec<String> = specs.map(|spec| String::from_utf8_lossy(&spec.value).into_owned()).collect();
     // List sandboxes first, so that the namespace of one deleted in between is not mistaken for an orphan.
     for entry in dirs.iter().flat_map(entries) {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use problem_detector::probe_pod::Role;
@@ -64,7 +65,7 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
     let mut child = process.adopt_or_start().await?;
     match process.wait_until_ready(&child).await {
         Ok(cri) => {
-            if let Err(error) = remove_sandboxes(&cri).await {
+            if let Err(error) = drain(&cri).await {
                 tracing::warn!(%error, "failed to remove sandboxes; killing their processes");
             }
         }
@@ -74,6 +75,18 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
     kill_shims(&managed.socket());
     orphans::remove_dead_sockets().await;
     Ok(())
+}
+
+/// Removes all sandboxes, and waits until containerd has undone the setup of those that the worker was starting.
+async fn drain(cri: &RemoteRuntime) -> Result<(), CriError> {
+    let started = Instant::now();
+    loop {
+        remove_sandboxes(cri).await?;
+        if orphans::sandbox_records(cri).await?.is_empty() || started.elapsed() > STOP_TIMEOUT {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 async fn remove_sandboxes(cri: &RemoteRuntime) -> Result<(), CriError> {
