@@ -234,23 +234,13 @@ pub(super) fn label(name: &str) -> String {
     if !name.chars().all(|it| it.is_alphabetic() || it == '-') {
         return name.to_owned();
     }
-    let mut words: Vec<String> = Vec::new();
-    let mut previous = ' ';
-    for character in name.chars() {
-        let starts_word = previous == ' '
-            || previous == '-'
-            || character == '-'
-            || (character.is_uppercase() && previous.is_lowercase());
-        match words.last_mut().filter(|_| !starts_word) {
-            Some(word) => word.push(character),
-            None => words.push(character.to_uppercase().collect()),
-        }
-        previous = character;
+    let characters: Vec<char> = name.chars().collect();
+    let is_boundary = |a: char, b: char| a == '-' || b == '-' || (a.is_lowercase() && b.is_uppercase());
+    let mut words = Vec::new();
+    for word in characters.chunk_by(|a, b| !is_boundary(*a, *b)) {
+        let word: String = word[0].to_uppercase().chain(word[1..].iter().copied()).collect();
+        let is_acronym = matches!(word.as_str(), "Api" | "Url" | "Uid" | "Guid");
+        words.push(if is_acronym { word.to_uppercase() } else { word });
     }
-    let is_acronym = |word: &str| matches!(word, "Api" | "Url" | "Uid" | "Guid");
-    words
-        .iter()
-        .map(|word| if is_acronym(word) { word.to_uppercase() } else { word.clone() })
-        .collect::<Vec<_>>()
-        .join(" ")
+    words.join(" ")
 }
