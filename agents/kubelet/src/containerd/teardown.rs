@@ -81,9 +81,10 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
 async fn drain(cri: &RemoteRuntime) -> Result<(), CriError> {
     let started = Instant::now();
     loop {
-        remove_sandboxes(cri).await?;
+        // A removal fails while one of the sandbox's containers is starting, so it is tried again too.
+        let removed = remove_sandboxes(cri).await;
         if orphans::sandbox_records(cri).await?.is_empty() || started.elapsed() > STOP_TIMEOUT {
-            return Ok(());
+            return removed;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
