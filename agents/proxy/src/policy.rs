@@ -25,9 +25,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
+use client::k8s_openapi::api::core::v1::{Namespace, Pod};
 use client::k8s_openapi::api::networking::v1::NetworkPolicy;
-use client::kube::ResourceExt;
+use client::kube::{Resource, ResourceExt};
 use client::{EventQueue, Informer, Informers, ObjectKey, Recorder, event_queue};
 use component_base::health::with_causes;
 use component_base::{Impact, Job};
@@ -293,7 +293,7 @@ impl Enforcer {
             if !self.has_br_netfilter && !policies.is_empty() {
                 let message = "Traffic between pods on this node is not filtered: the kernel module br_netfilter is \
                                unavailable. Load it and restart the worker.";
-                self.warn(&namespace, &pods, "NetworkPolicyIncomplete", message);
+                self.warn(&pods, "NetworkPolicyIncomplete", message);
             }
             update.inputs.insert(namespace, Inputs { policies, pods });
         }
@@ -367,21 +367,13 @@ impl Enforcer {
                  isolated and nothing is allowed. Merge or simplify the policies."
             );
             let pods = self.local.get(&namespace).map(Vec::as_slice).unwrap_or_default();
-            self.warn(&namespace, pods, "NetworkPolicyLimitExceeded", &message);
+            self.warn(pods, "NetworkPolicyLimitExceeded", &message);
         }
     }
 
-    fn warn(&self, namespace: &str, pods: &[LocalPod], reason: &'static str, message: &str) {
+    fn warn(&self, pods: &[LocalPod], reason: &'static str, message: &str) {
         for LocalPod { pod, .. } in pods {
-            let reference = ObjectReference {
-                api_version: Some("v1".to_owned()),
-                kind: Some("Pod".to_owned()),
-                namespace: Some(namespace.to_owned()),
-                name: pod.metadata.name.clone(),
-                uid: pod.metadata.uid.clone(),
-                ..ObjectReference::default()
-            };
-            self.events.warning(reference, reason, message);
+            self.events.warning(pod.object_ref(&()), reason, message);
         }
     }
 }
