@@ -16,6 +16,12 @@ use crate::resource_views::{TypedPodSpec, TypedRequirements, resource_list};
 /// Amounts by resource name: CPU in millicores, everything else in whole units.
 pub type Resources = BTreeMap<String, i64>;
 
+/// Returns whether a pod is in a terminal phase, `Succeeded` or `Failed`, and so uses no resources.
+pub fn is_finished(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
 /// Converts exact quantities to integers. An amount that overflows saturates, so it fits on no node.
 pub(crate) fn to_integers(list: ResourceList) -> Resources {
     list.into_iter()

@@ -28,6 +28,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::{Namespace, Pod};
 use client::k8s_openapi::api::networking::v1::NetworkPolicy;
 use client::kube::{Resource, ResourceExt};
+use client::pod_resources::is_finished;
 use client::{EventQueue, Informer, Informers, ObjectKey, Recorder, event_queue};
 use component_base::health::with_causes;
 use component_base::{Impact, Job};
@@ -380,7 +381,5 @@ impl Enforcer {
 
 /// Returns whether a pod has or will have an address of its own.
 fn is_on_pod_network(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    !matches!(phase, Some("Succeeded" | "Failed"))
-        && pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true)
+    !is_finished(pod) && pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true)
 }

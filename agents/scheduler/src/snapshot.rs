@@ -11,7 +11,7 @@ use client::pod_resources::{
     Section, add, amounts, container_amounts, effective_requests, pod_level_amounts, subtract,
 };
 
-pub use client::pod_resources::{Resources, requests};
+pub use client::pod_resources::{Resources, is_finished, requests};
 use client::volume_claims::claim_names;
 
 use crate::pod_info::PodInfo;
@@ -277,12 +277,6 @@ pub fn priority(pod: &Pod) -> i32 {
 pub fn controller(pod: &Pod) -> Option<&str> {
     let owner = pod.owner_references().iter().find(|owner| owner.controller == Some(true));
     owner.map(|owner| owner.uid.as_str())
-}
-
-/// Returns whether a pod is in a terminal phase and so uses no resources.
-pub fn is_finished(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// Returns the pod's CPU and memory requests for scoring. As upstream, a container without requests counts as

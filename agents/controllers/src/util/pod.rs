@@ -8,6 +8,7 @@ use std::time::Duration;
 use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec};
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+pub use client::pod_resources::is_finished;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -25,11 +26,6 @@ pub fn saturating_sum(counts: impl Iterator<Item = i32>) -> i32 {
 /// Returns `status.phase`, or an empty string if it is unset.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
-}
-
-/// Returns whether the pod is in a terminal phase.
-pub fn is_finished(pod: &Pod) -> bool {
-    matches!(phase(pod), "Succeeded" | "Failed")
 }
 
 /// Returns whether the pod has a deletion timestamp.

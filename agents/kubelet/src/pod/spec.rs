@@ -6,6 +6,7 @@ use std::time::Duration;
 use client::k8s_openapi::api::core::v1::{
     Container as Spec, ContainerStatus, Pod, PodSpec, PodStatus, Volume, VolumeMount,
 };
+pub(crate) use client::pod_resources::is_finished as is_terminal;
 
 use crate::pod::ephemeral;
 use crate::pod::identity::{is_static, mirrored};
@@ -36,12 +37,6 @@ pub(crate) fn is_sidecar(spec: &Spec) -> bool {
 /// Returns the absolute path of a mount in its container. The API allows a relative one, which runtimes do not.
 pub(crate) fn mount_path(mount: &VolumeMount) -> String {
     format!("/{}", mount.mount_path.strip_prefix('/').unwrap_or(&mount.mount_path))
-}
-
-/// Returns whether the pod's phase is `Succeeded` or `Failed`.
-pub(crate) fn is_terminal(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// Returns the group that is to own the pod's volumes.
