@@ -108,13 +108,6 @@ fn claim_view(claim: &PersistentVolumeClaim) -> ClaimView<'_> {
         storage_class: volume_claims::class_of(claim),
         requested: storage(spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref())),
         allocated: storage(status.and_then(|status| status.allocated_resources.as_ref())),
-        attributes_classes: [
-            spec.and_then(|spec| spec.volume_attributes_class_name.as_deref()),
-            status.and_then(|status| status.current_volume_attributes_class_name.as_deref()),
-            status.and_then(|status| {
-                status.modify_volume_status.as_ref()?.target_volume_attributes_class_name.as_deref()
-            }),
-        ]
-        .map(Option::unwrap_or_default),
+        attributes_classes: volume_claims::attributes_classes(claim).map(Option::unwrap_or_default),
     }
 }

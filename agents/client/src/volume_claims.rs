@@ -94,6 +94,17 @@ pub fn is_owned_by_pod(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
+/// Returns the VolumeAttributesClasses that a PVC asks for, has, and is changing to.
+pub fn attributes_classes(claim: &PersistentVolumeClaim) -> [Option<&str>; 3] {
+    let status = claim.status.as_ref();
+    let modification = status.and_then(|status| status.modify_volume_status.as_ref());
+    [
+        claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref()),
+        status.and_then(|status| status.current_volume_attributes_class_name.as_deref()),
+        modification.and_then(|modification| modification.target_volume_attributes_class_name.as_deref()),
+    ]
+}
+
 /// Returns an annotation of a PVC.
 pub fn annotation<'a>(claim: &'a PersistentVolumeClaim, key: &str) -> Option<&'a str> {
     claim.metadata.annotations.as_ref()?.get(key).map(String::as_str)

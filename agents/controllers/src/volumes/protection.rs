@@ -9,7 +9,7 @@ use client::informer::Kind;
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use client::k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use client::volume_claims::{claim_name, claim_names, is_owned_by_pod};
+use client::volume_claims::{attributes_classes, claim_name, claim_names, is_owned_by_pod};
 use client::{Informers, ObjectKey};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -82,7 +82,7 @@ pub fn attributes_class_controller(informers: &Informers) -> Runnable {
     let claims = builder.cache::<PersistentVolumeClaim>();
     let volumes = builder.cache::<PersistentVolume>();
     builder.on_change(&claims, move |change, queue| {
-        for name in change.old.as_deref().into_iter().flat_map(classes_of_claim) {
+        for name in change.old.as_deref().into_iter().flat_map(attributes_classes).flatten() {
             queue.add(ObjectKey::new("", name));
         }
     });
@@ -96,26 +96,13 @@ pub fn attributes_class_controller(informers: &Informers) -> Runnable {
             return Plan::default();
         };
         let is_used = volumes.list().iter().any(|volume| class_of_volume(volume) == Some(&key.name))
-            || claims.list().iter().any(|claim| classes_of_claim(claim).any(|name| name == key.name));
+            || claims.list().iter().any(|claim| attributes_classes(claim).contains(&Some(key.name.as_str())));
         Vec::from_iter(protect(class.as_ref(), ATTRIBUTES_CLASS, is_used)).into()
     })
 }
 
 fn class_of_volume(volume: &PersistentVolume) -> Option<&str> {
     volume.spec.as_ref()?.volume_attributes_class_name.as_deref()
-}
-
-/// Returns the VolumeAttributesClasses that a claim asks for, has, and is changing to.
-fn classes_of_claim(claim: &PersistentVolumeClaim) -> impl Iterator<Item = &str> {
-    let status = claim.status.as_ref();
-    let names = [
-        claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_deref()),
-        status.and_then(|status| status.current_volume_attributes_class_name.as_deref()),
-        status.and_then(|status| {
-            status.modify_volume_status.as_ref()?.target_volume_attributes_class_name.as_deref()
-        }),
-    ];
-    names.into_iter().flatten()
 }
 
 /// Records since when a bound claim has had, or has not had, an unfinished pod (KEP-5541).
