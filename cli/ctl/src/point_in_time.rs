@@ -42,7 +42,6 @@ impl PointInTime {
     }
 }
 
-/// Formats the point as the API server expects it.
 /// Parses a duration such as `1h30m`. A bare number means seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     match text.parse() {
