@@ -30,7 +30,7 @@ pub use authn::join_token::{JoinToken, JoinTokenError};
 pub use authn::lookup::{LookupError, ObjectLookup};
 pub use authn::service_account::{
     BoundClaims, Claims, EXTRA_NODE_NAME, ISSUER, KeyError, ObjectRef, TokenError, TokenSigner,
-    TokenVerifier, private_key_blocks,
+    TokenVerifier, encode_der, private_key_blocks,
 };
 pub use authz::attributes::{Attributes, Decision, ResourceTarget, Target, forbidden};
 pub use authz::authorizer::{Authorizer, AuthorizerChain};

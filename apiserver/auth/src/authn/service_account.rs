@@ -277,21 +277,22 @@ fn key_id(key: &AlgorithmParameters) -> Option<String> {
     let integer = |text: &str| {
         let bytes = decode(text)?;
         let sign: &[u8] = if *bytes.first()? >= 0x80 { &[0] } else { &[] };
-        Some(der(INTEGER, &[sign, &bytes]))
+        Some(encode_der(INTEGER, &[sign, &bytes]))
     };
     let (algorithm, key) = match key {
         AlgorithmParameters::EllipticCurve(key) => {
             (P256, [vec![4], decode(&key.x)?, decode(&key.y)?].concat())
         }
-        AlgorithmParameters::RSA(key) => (RSA, der(SEQUENCE, &[&integer(&key.n)?, &integer(&key.e)?])),
+        AlgorithmParameters::RSA(key) => (RSA, encode_der(SEQUENCE, &[&integer(&key.n)?, &integer(&key.e)?])),
         _ => return None,
     };
-    let info = der(SEQUENCE, &[&der(SEQUENCE, &[algorithm]), &der(BIT_STRING, &[&[0], &key])]);
+    let info =
+        encode_der(SEQUENCE, &[&encode_der(SEQUENCE, &[algorithm]), &encode_der(BIT_STRING, &[&[0], &key])]);
     Some(URL_SAFE_NO_PAD.encode(Sha256::digest(info)))
 }
 
-/// Encodes one DER value.
-fn der(tag: u8, content: &[&[u8]]) -> Vec<u8> {
+/// Encodes one DER value, whose content is the concatenation of the given parts.
+pub fn encode_der(tag: u8, content: &[&[u8]]) -> Vec<u8> {
     let content = content.concat();
     let mut length: Vec<u8> = content.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();
     if !(1..0x80).contains(&content.len()) {

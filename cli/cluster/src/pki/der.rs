@@ -4,6 +4,7 @@
 //! represent `DC=com, DC=example` or `OU=a+OU=b`. It builds the rest of a certificate, and the names are replaced here.
 
 use anyhow::{Context, Result};
+use auth::encode_der;
 use rcgen::{Certificate, KeyPair, SigningKey};
 use x509_parser::der_parser::asn1_rs::{Any, FromDer};
 
@@ -27,10 +28,10 @@ pub(super) fn with_names(
     if let Some(subject) = subject {
         *tbs.get_mut(SUBJECT).context("the certificate has no subject")? = subject;
     }
-    let tbs = encode(SEQUENCE, &tbs);
+    let tbs = encode_der(SEQUENCE, &tbs);
     // A bit string starts with its number of unused bits.
-    let signature = encode(BIT_STRING, &[&[0], &key.sign(&tbs)?]);
-    let der = encode(SEQUENCE, &[&tbs, algorithm, &signature]);
+    let signature = encode_der(BIT_STRING, &[&[0], &key.sign(&tbs)?]);
+    let der = encode_der(SEQUENCE, &[&tbs, algorithm, &signature]);
     Ok(rest::to_pem("CERTIFICATE", &der))
 }
 
@@ -44,18 +45,4 @@ fn fields(sequence: &[u8]) -> Result<Vec<&[u8]>> {
         rest = after;
     }
     Ok(found)
-}
-
-fn encode(tag: u8, content: &[&[u8]]) -> Vec<u8> {
-    let content = content.concat();
-    let mut der = vec![tag];
-    if content.len() < 0x80 {
-        der.push(content.len() as u8);
-    } else {
-        let length: Vec<u8> = content.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();
-        der.push(0x80 | length.len() as u8);
-        der.extend(length);
-    }
-    der.extend(content);
-    der
 }
