@@ -33,6 +33,8 @@ impl Registry {
         let has_version = !object::resource_version(&object).is_empty();
         let namespace = namespace_of(kind, namespace);
         clear_system_metadata(kind, namespace, &mut object);
+        // Twice, because both pruning and defaults grow an object.
+        check_weight(&object, None)?;
         kind.apply_defaults(&mut object);
         check_weight(&object, None)?;
         // Before admission, because the client does not own what admission and the strategy add.

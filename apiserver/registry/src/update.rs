@@ -166,6 +166,8 @@ impl Registry {
             check_not_deleted(kind, update, &old, &new)?;
         }
         preserve_system_metadata(kind, &old, &mut new)?;
+        // Twice, because both pruning and defaults grow an object.
+        check_weight(&new, Some(&old))?;
         kind.apply_defaults(&mut new);
         check_weight(&new, Some(&old))?;
         // The client does not own what admission and the strategy add. Through a subresource, it owns only

@@ -266,6 +266,17 @@ async fn bodies_that_expand_are_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn app_armor_annotation_is_not_copied_to_containers_that_repeat_a_name() {
+    let api = start().await;
+    let mut object = pod("a");
+    object["metadata"]["annotations"] = json!({"container.apparmor.security.beta.kubernetes.io/c": format!("localhost/{}", "x".repeat(200_000))});
+    object["spec"]["containers"] = list(1000, |_| json!({"name": "c", "image": "i:1"}));
+    let (reply, bytes) = measured(api.post(PODS, &object)).await;
+    assert_eq!(reply.code, 422);
+    assert!(bytes < 128 * MIB, "{bytes} bytes");
+}
+
+#[tokio::test(start_paused = true)]
 async fn patches_that_repeat_work_are_rejected() {
     let api = start().await;
     let mut object = pod("a");

@@ -125,9 +125,9 @@ fn set_v2_defaults(fields: &mut Fields) {
 /// Returns whether the autoscaler has a metric that exists without pods. v1 keeps such metrics in an annotation.
 fn scales_from_zero(autoscaler: &Value) -> bool {
     let annotation = text(autoscaler, &["metadata", "annotations", conversion::METRICS_ANNOTATION]);
-    let annotated: Vec<Value> = serde_json::from_str(annotation).unwrap_or_default();
-    let metrics = at(autoscaler, &["spec", "metrics"]).as_array().unwrap_or(&annotated);
-    metrics.iter().any(|metric| matches!(text(metric, &["type"]), "Object" | "External"))
+    let (annotated, _) = apimachinery::decode::from_slice(annotation.as_bytes()).unwrap_or_default();
+    let metrics = at(autoscaler, &["spec", "metrics"]).as_array().or(annotated.as_array());
+    metrics.into_iter().flatten().any(|metric| matches!(text(metric, &["type"]), "Object" | "External"))
 }
 
 fn validate_autoscaler_spec(autoscaler: &FieldRef<'_>, errors: &mut FieldErrors) {

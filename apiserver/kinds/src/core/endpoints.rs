@@ -10,7 +10,7 @@ use crate::core::address::{PROTOCOLS, non_canonical_warning, validate_endpoint_i
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, int, list, set_if_zero, text};
 use crate::strategy::Strategy;
-use crate::table::format::first_of;
+use crate::table::format::{SHOWN, first_of};
 use crate::table::{Printer, Row};
 
 pub(super) const KIND: BuiltinKind =
@@ -64,22 +64,24 @@ impl Strategy for EndpointsStrategy {
     }
 
     fn print(&self, row: &Row<'_>, table: &mut Printer) {
-        let mut all = Vec::new();
+        // Every address is paired with every port, so only the pairs that are shown are formatted.
+        let (mut shown, mut count) = (Vec::new(), 0);
         for subset in row.list(&["subsets"]) {
-            let ips = || list(subset, &["addresses"]).iter().map(|address| text(address, &["ip"]));
-            let ports = list(subset, &["ports"]);
+            let (addresses, ports) = (list(subset, &["addresses"]), list(subset, &["ports"]));
+            count += addresses.len() * ports.len().max(1);
+            let ips = || addresses.iter().take(SHOWN).map(|address| text(address, &["ip"]));
             if ports.is_empty() {
-                all.extend(ips().map(str::to_owned));
+                shown.extend(ips().map(str::to_owned));
             }
-            for port in ports {
+            for port in ports.iter().take(SHOWN) {
                 let number = int(port, &["port"]).unwrap_or(0);
-                all.extend(ips().map(|ip| {
+                shown.extend(ips().map(|ip| {
                     if ip.contains(':') { format!("[{ip}]:{number}") } else { format!("{ip}:{number}") }
                 }));
             }
         }
         table.name(row);
-        table.string("Endpoints", first_of(&all, 3, "<none>"));
+        table.string("Endpoints", first_of(&shown, count, "<none>"));
         table.age(row);
     }
 }

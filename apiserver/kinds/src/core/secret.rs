@@ -2,10 +2,13 @@
 //!
 //! The upstream counterpart is `pkg/registry/core/secret`.
 
+use std::collections::HashMap;
+
 use apimachinery::{FieldError, FieldErrors, names};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use k8s_openapi::api::core::v1::Secret;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::builtin_kind::BuiltinKind;
@@ -113,7 +116,7 @@ fn validate_docker_config(data: &FieldRef<'_>, key: &str, errors: &mut FieldErro
         return errors.push(FieldError::required(&data.path.key(key), ""));
     }
     let content = decode_base64(&data.get(key));
-    if let Err(error) = serde_json::from_slice::<serde_json::Map<String, Value>>(&content) {
+    if let Err(error) = serde_json::from_slice::<HashMap<String, IgnoredAny>>(&content) {
         let path = data.path.key(key);
         errors.push(FieldError::invalid(&path, "<secret contents redacted>", error.to_string()));
     }

@@ -90,8 +90,10 @@ impl Strategy for EndpointSliceStrategy {
     fn print(&self, row: &Row<'_>, table: &mut Printer) {
         table.name(row);
         table.string("AddressType", row.text(&["addressType"]));
-        table.string("Ports", first_of(&format_ports(row.list(&["ports"])), 3, "<unset>"));
-        table.string("Endpoints", first_of(&all_addresses(row.list(&["endpoints"])), 3, "<unset>"));
+        let (ports, addresses) =
+            (format_ports(row.list(&["ports"])), all_addresses(row.list(&["endpoints"])));
+        table.string("Ports", first_of(&ports, ports.len(), "<unset>"));
+        table.string("Endpoints", first_of(&addresses, addresses.len(), "<unset>"));
         table.age(row);
     }
 }

@@ -66,12 +66,15 @@ pub(crate) fn join_strings(items: &[Value]) -> String {
     texts.join(",")
 }
 
-/// Formats the first `max` items followed by the number of omitted ones.
-pub(crate) fn first_of(items: &[String], max: usize, empty: &str) -> String {
+/// Number of items that [`first_of`] shows.
+pub(crate) const SHOWN: usize = 3;
+
+/// Formats the first of `count` items followed by the number of omitted ones. `items` holds at least those shown.
+pub(crate) fn first_of(items: &[String], count: usize, empty: &str) -> String {
     if items.is_empty() {
         empty.to_owned()
-    } else if items.len() > max {
-        format!("{} + {} more...", items[..max].join(","), items.len() - max)
+    } else if count > SHOWN {
+        format!("{} + {} more...", items[..SHOWN].join(","), count - SHOWN)
     } else {
         items.join(",")
     }

@@ -95,6 +95,12 @@ fn cells_match_upstream() {
         &["a", "3", "2", "1", "60m"],
     );
     check(
+        kind("", "v1", "Endpoints"),
+        json!({"subsets": [{"addresses": [{"ip": "1.1.1.1"}, {"ip": "1.1.1.2"}], "ports": vec![json!({"port": 80}); 5]},
+            {"addresses": [{"ip": "1.1.1.3"}]}]}),
+        &["a", "1.1.1.1:80,1.1.1.2:80,1.1.1.1:80 + 8 more...", "60m"],
+    );
+    check(
         kind("discovery.k8s.io", "v1", "EndpointSlice"),
         json!({"addressType": "IPv4", "ports": [{"port": 80}], "endpoints": [{"addresses": ["1.1.1.1", "1.1.1.2"]},
             {"addresses": ["1.1.1.3", "1.1.1.4"]}]}),

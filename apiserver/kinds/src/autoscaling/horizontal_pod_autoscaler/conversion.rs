@@ -86,7 +86,7 @@ fn cpu_percent(metric: &Value, section: &str) -> Option<Value> {
 fn take_annotation(fields: &mut Fields, name: &str) -> Option<Value> {
     let annotations = fields.get_mut("metadata")?.get_mut("annotations")?.as_object_mut()?;
     let text = annotations.remove(name)?;
-    serde_json::from_str(text.as_str()?).ok()
+    apimachinery::decode::from_slice(text.as_str()?.as_bytes()).ok().map(|(value, _)| value)
 }
 
 fn put_annotation(fields: &mut Fields, name: &str, value: &Value) {

@@ -107,8 +107,13 @@ pub(crate) fn validate_profiles_match(annotations: &Value, spec: &FieldRef<'_>, 
         }
     };
     compare(POD_SECCOMP, spec.get2("securityContext", "seccompProfile"), "seccomp", seccomp_profile);
+    let mut seen = BTreeSet::new();
     for container in all_containers(spec) {
         let (name, context) = (container.get("name").text(), container.get("securityContext"));
+        // A repeated name is reported elsewhere, and would parse the same annotation again.
+        if !seen.insert(name) {
+            continue;
+        }
         compare(
             &format!("{SECCOMP_PREFIX}{name}"),
             context.get("seccompProfile"),
@@ -128,7 +133,7 @@ pub(crate) fn validate_profiles_match(annotations: &Value, spec: &FieldRef<'_>, 
 /// Copies AppArmor annotations to the fields of a new Pod's containers, which is where the kubelet reads them.
 pub(crate) fn copy_app_armor_annotations(pod: &mut Fields) {
     let annotations = pod.get("metadata").and_then(|metadata| metadata.get("annotations")?.as_object());
-    let profiles: Fields = annotations
+    let mut profiles: Fields = annotations
         .into_iter()
         .flatten()
         .filter_map(|(key, value)| {
@@ -143,11 +148,12 @@ pub(crate) fn copy_app_armor_annotations(pod: &mut Fields) {
     for list in ["initContainers", "containers"] {
         let containers = spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
         for container in containers.filter_map(Value::as_object_mut) {
+            // Each annotation is copied once, even to an invalid pod that repeats a container's name.
             if let Some(profile) =
-                profiles.get(field(container, "name")).filter(|profile| **profile != inherited)
+                profiles.remove(field(container, "name")).filter(|profile| *profile != inherited)
                 && let Some(context) = ensure_object(container, &["securityContext"])
             {
-                context.entry("appArmorProfile").or_insert_with(|| profile.clone());
+                context.entry("appArmorProfile").or_insert(profile);
             }
         }
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use apimachinery::{FieldError, FieldErrors, names};
 use serde_json::{Value, json};
 
+use crate::core::pod::size::has_oversized_inter_pod_rules;
 use crate::field_ref::FieldRef;
 use crate::json::{Fields, at, list};
 
@@ -144,16 +145,21 @@ fn validate_label_keys(term: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Merges the pod's values of `matchLabelKeys` and `mismatchLabelKeys` into the selectors of a new Pod.
+///
+/// This runs before validation, and copies a label's value for each key that names it. It therefore skips the label values
+/// and the numbers of keys that validation will reject.
 pub(crate) fn merge_label_keys(pod: &mut Fields) {
     let labels = pod.get("metadata").map(|metadata| at(metadata, &["labels"]).clone()).unwrap_or_default();
-    let Some(spec) = pod.get_mut("spec") else { return };
+    let value_of =
+        |key: &str| labels.get(key)?.as_str().filter(|value| value.len() <= names::LABEL_VALUE_MAX);
+    let Some(spec) = pod.get_mut("spec").filter(|spec| !has_oversized_inter_pod_rules(spec)) else { return };
     let mut merge_all = |terms: &str, selector_owner: &str| {
         let terms = spec.pointer_mut(terms).and_then(Value::as_array_mut).into_iter().flatten();
         for term in terms.filter_map(|term| term.pointer_mut(selector_owner)) {
             let mut added = Vec::new();
             for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
                 let keys = list(term, &[field]).iter().filter_map(Value::as_str);
-                let given = keys.filter_map(|key| Some((key, labels.get(key)?)));
+                let given = keys.filter_map(|key| Some((key, value_of(key)?)));
                 added.extend(
                     given.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})),
                 );

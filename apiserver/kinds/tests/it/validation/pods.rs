@@ -238,6 +238,13 @@ fn size_of_pods_and_templates_is_limited() {
             "spec.volumes: Forbidden: may not have more than 1024 projected sources in all",
         ),
         (
+            "topologySpreadConstraints",
+            json!([{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {},
+                "matchLabelKeys": vec!["a"; 4096]}]),
+            "spec: Forbidden: may not have more than 4096 values in podAffinity, podAntiAffinity and \
+             topologySpreadConstraints together",
+        ),
+        (
             "imagePullSecrets",
             named(32_768),
             "spec: Forbidden: may not contain more than 32768 objects, such as variables and mounts",
@@ -248,4 +255,20 @@ fn size_of_pods_and_templates_is_limited() {
         check(kind("", "v1", "PodTemplate"), json!({"template": pod}), &[&format!("template.{expected}")]);
         check(kind("", "v1", "Pod"), pod, &[expected]);
     }
+}
+
+#[test]
+fn label_keys_cannot_multiply_a_pod_before_it_is_validated() {
+    let merged_requirements = |value_bytes: usize, keys: usize| {
+        let mut pod = pod();
+        pod["metadata"]["labels"] = json!({"a": "x".repeat(value_bytes)});
+        pod["spec"]["topologySpreadConstraints"] =
+            json!([{"labelSelector": {}, "matchLabelKeys": vec!["a"; keys]}]);
+        kind("", "v1", "Pod").prepare_for_create(&mut pod);
+        let selector = &pod["spec"]["topologySpreadConstraints"][0]["labelSelector"];
+        selector["matchExpressions"].as_array().map_or(0, Vec::len)
+    };
+    assert_eq!(merged_requirements(63, 100), 100);
+    assert_eq!(merged_requirements(64, 100), 0);
+    assert_eq!(merged_requirements(1, 5000), 0);
 }
