@@ -204,6 +204,29 @@ fn rule_with_too_many_combinations_is_rejected() {
 }
 
 #[test]
+fn rule_that_multiplies_a_long_name_is_rejected() {
+    let authorizer = cluster(&[grant("dev", "a", ("ClusterRole", "admin"), "dev-admin")]);
+    let write = |verbs: Vec<&str>, names: Vec<String>| {
+        let rule = json!({"verbs": verbs, "apiGroups": [""], "resources": ["pods"], "resourceNames": names});
+        write_role(&authorizer, "dev-admin", &role("Role", "dev", "r", json!([rule])))
+    };
+    let error = write(vec!["get"; 1000], vec!["n".repeat(100_000)]).expect_err("100 MB of combinations");
+    assert!(error.code == 403 && error.message.contains("too large to compare"), "{error:?}");
+    // The most combinations that are checked, each with the longest name that an object can have.
+    let names = (0..10_000).map(|index| format!("{index:0253}")).collect();
+    write(vec!["get", "delete"], names).expect("the administrator holds these permissions");
+}
+
+#[test]
+fn role_with_many_bindings_is_held_once() {
+    let held = |bindings: usize| {
+        let bind = |index| grant("dev", &format!("b{index}"), ("ClusterRole", "admin"), "dev-admin");
+        cluster(&Vec::from_iter((0..bindings).map(bind))).rbac.rules_for(&user("dev-admin"), "dev").len()
+    };
+    assert_eq!(held(100), held(1));
+}
+
+#[test]
 fn aggregation_label_is_checked_for_escalation() {
     let authorizer = cluster(&[grant("", "b", ("ClusterRole", "admin"), "dev-admin")]);
     let everything = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);

@@ -124,6 +124,20 @@ fn is_authorized(
 /// Maximum number of verb, group, resource and name combinations that are checked. A rule is the cross
 /// product of its lists, so a few hundred entries in each would exhaust memory.
 const COMBINATIONS_MAX: usize = 20_000;
+/// Maximum size of the combinations in bytes. Each holds a copy of its strings, and their length has no limit.
+const EXPANDED_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of string comparisons between the combinations and the rules that the user holds.
+const COMPARISONS_MAX: usize = 200_000_000;
+
+fn lists(rule: &PolicyRule) -> [&Vec<String>; 5] {
+    [&rule.verbs, &rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls]
+}
+
+/// Returns an upper bound of the bytes of text in the combinations of `rule`.
+fn expanded_bytes(rule: &PolicyRule) -> usize {
+    let longest = lists(rule).map(|list| list.iter().map(String::len).max().unwrap_or(0));
+    combinations(std::slice::from_ref(rule)).saturating_mul(longest.iter().sum())
+}
 
 fn combinations(rules: &[PolicyRule]) -> usize {
     let of = |rule: &PolicyRule| {
@@ -142,6 +156,11 @@ enum EscalationError {
          requires the \"escalate\" or \"bind\" verb"
     )]
     TooManyCombinations,
+    #[error(
+        "the rules are too large to compare with those that the user holds; granting them requires the \
+         \"escalate\" or \"bind\" verb"
+    )]
+    TooLarge,
     /// The fields are formatted as upstream prints them.
     #[error(
         "user {user} (groups={groups}) is attempting to grant RBAC permissions not currently held:\n{}",
@@ -159,7 +178,14 @@ fn confirm_no_escalation(
     if combinations(wanted) > COMBINATIONS_MAX {
         return Err(EscalationError::TooManyCombinations);
     }
-    let mut missing = uncovered_rules(&index.rules_for(user, namespace), wanted);
+    let held = index.rules_for(user, namespace);
+    let held_strings: usize = held.iter().flat_map(lists).map(Vec::len).sum();
+    if wanted.iter().map(expanded_bytes).fold(0, usize::saturating_add) > EXPANDED_BYTES_MAX
+        || combinations(wanted).saturating_mul(held_strings) > COMPARISONS_MAX
+    {
+        return Err(EscalationError::TooLarge);
+    }
+    let mut missing = uncovered_rules(&held, wanted);
     // URLs have no effect in a binding within a namespace.
     if namespace.is_empty() {
         missing.extend(withheld_endpoints(index, user, wanted));

@@ -150,7 +150,10 @@ impl RbacIndex {
 
     /// Returns all rules that the user holds at the cluster scope and in `namespace`.
     pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
-        self.grants(user, namespace).filter_map(|g| g.rules).flat_map(|rules| rules.to_vec()).collect()
+        // Any number of bindings may name one role, whose rules are copied once.
+        let mut seen = HashSet::new();
+        let roles = self.grants(user, namespace).filter_map(|grant| grant.rules);
+        roles.filter(|rules| seen.insert(rules.as_ptr())).flat_map(|rules| rules.to_vec()).collect()
     }
 
     /// Returns the rules of the role that a binding in `namespace` refers to.
