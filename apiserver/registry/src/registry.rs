@@ -33,6 +33,9 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts of a write that conflicts with concurrent writes, after which it fails with
 /// 409.
 pub(crate) const ATTEMPTS_MAX: u32 = 24;
+/// The size to which a create or an update may grow a stored object. The store takes 8 MiB, and the rest is kept for marking
+/// the object as terminating. Otherwise its owner could make a pod that can be neither evicted nor preempted.
+const STORED_BYTES_MAX: usize = 7 << 20;
 
 /// Rejects an object that a patch, defaults or admission have grown beyond [`weight::MAX`], before the later
 /// steps copy it. An object that is stored already may always shrink, so that its finalizers can be removed.
@@ -161,6 +164,11 @@ impl Registry {
         put: Put<'_>,
         value: &[u8],
     ) -> Result<Promise<'_>, ApiError> {
+        if put.after > STORED_BYTES_MAX.max(put.before.unwrap_or(0)) {
+            let message =
+                format!("Request entity too large: an object may have {STORED_BYTES_MAX} bytes of JSON");
+            return Err(ApiError::new(413, StatusReason::RequestEntityTooLarge, message));
+        }
         let promise = self.shares.promise(&context.write.author.user, context.owns_cluster, put, value)?;
         self.check_history_share(context, put)?;
         Ok(promise)

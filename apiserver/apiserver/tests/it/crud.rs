@@ -149,6 +149,27 @@ async fn valid_but_suspicious_requests_get_warnings() {
 }
 
 #[tokio::test]
+async fn the_largest_object_can_still_be_marked_as_terminating() {
+    let (api, path) = (Api::start().await, format!("{CONFIG_MAPS}/a"));
+    let owner = |uid: usize, name: &str| json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid.to_string()});
+    let metadata =
+        json!({"name": "a", "finalizers": ["example.com/kept"], "ownerReferences": [owner(0, "a")]});
+    api.post(CONFIG_MAPS, &json!({"metadata": metadata})).await.expect(201);
+    let grow = async |uid, characters| {
+        // JSON needs six bytes for this character, so the object reaches the limit on its size before that on its weight.
+        let patch = json!([{"op": "add", "path": "/metadata/ownerReferences/-", "value": owner(uid, &"\u{1}".repeat(characters))}]);
+        let headers = [("content-type", "application/json-patch+json")];
+        api.send(Method::PATCH, &path, &headers, &patch.to_string()).await
+    };
+    for uid in 1..=3 {
+        grow(uid, 400_000).await.expect(200);
+    }
+    // The store would take this, which leaves less than 1 % of its limit.
+    grow(4, 190_000).await.expect(413);
+    assert!(api.delete(&path).await.expect(200)["metadata"]["deletionTimestamp"].is_string());
+}
+
+#[tokio::test]
 async fn bodies_are_bounded_and_their_type_checked() {
     let api = Api::start().await;
     let large = "x".repeat(3 * 1024 * 1024 + 1);
