@@ -22,6 +22,7 @@ pub mod event_queue;
 pub mod event_recorder;
 pub mod in_process;
 pub mod informer;
+pub mod label_selector;
 pub mod leader_election;
 pub mod load_balancer;
 pub mod metrics;

@@ -1,7 +1,7 @@
 //! Predicates for whether a pod fits on a node. The scheduler, kubelet admission and the DaemonSet controller
 //! share them so that they agree. The messages match upstream's scheduler plugins.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, PodSpec, Taint, Toleration};
 
@@ -63,14 +63,15 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
 
 /// Returns whether the pod's host ports are free of conflicts with the `others`.
 pub fn has_free_ports<'a>(spec: &PodSpec, others: impl Iterator<Item = &'a PodSpec>) -> bool {
-    let wanted = host_ports(spec);
-    if wanted.is_empty() {
-        return true;
+    let mut wanted: BTreeMap<(String, i32), BTreeSet<String>> = BTreeMap::new();
+    for (address, protocol, port) in host_ports(spec) {
+        wanted.entry((protocol, port)).or_default().insert(address);
     }
-    let conflicts = |a: &HostPort, b: &HostPort| {
-        a.1 == b.1 && a.2 == b.2 && (a.0 == b.0 || a.0 == "0.0.0.0" || b.0 == "0.0.0.0")
+    let is_wanted = |(address, protocol, port): HostPort| {
+        let Some(addresses) = wanted.get(&(protocol, port)) else { return false };
+        address == "0.0.0.0" || addresses.contains("0.0.0.0") || addresses.contains(&address)
     };
-    !others.flat_map(host_ports).any(|taken| wanted.iter().any(|wanted| conflicts(wanted, &taken)))
+    wanted.is_empty() || !others.flat_map(host_ports).any(is_wanted)
 }
 
 /// Returns whether a pod takes any port of its node.

@@ -9,10 +9,11 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kube::core::{Selector, SelectorExt};
+use kube::ResourceExt;
 use sha2::{Digest, Sha256};
 
 use crate::informer::{Index, IndexValue};
+use crate::label_selector::selects;
 use crate::{Informer, node_selector, quantity};
 
 /// PVC annotation: the node that the scheduler selected for the claim's first pod.
@@ -171,10 +172,7 @@ fn can_serve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
 /// Returns whether a PV satisfies a PVC's capacity, modes, storage class and label selector.
 pub fn satisfies(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let (Some(has), Some(wants)) = (&volume.spec, &claim.spec) else { return false };
-    let labels = volume.metadata.labels.clone().unwrap_or_default();
-    let is_selected = wants.selector.as_ref().is_none_or(|selector| {
-        Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(&labels))
-    });
+    let is_selected = wants.selector.is_none() || selects(wants.selector.as_ref(), volume.labels());
     let class = volume
         .metadata
         .annotations

@@ -8,17 +8,17 @@ use std::time::Duration;
 use client::k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use client::k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use client::k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
-use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, OwnerReference, Time};
+use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use client::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use client::kube::core::Selector;
-use client::{Informer, Informers, ObjectKey};
+use client::kube::ResourceExt;
+use client::{Informer, Informers, ObjectKey, label_selector};
 use jiff::Timestamp;
 use serde_json::json;
 
 use crate::framework::action::Action;
 use crate::framework::builder::Builder;
 use crate::framework::controller::{Controller, Plan, Runnable};
-use crate::framework::controller_ref::{api_group, controller_of, is_kind, matches};
+use crate::framework::controller_ref::{api_group, controller_of, is_kind};
 use crate::util::condition::set_condition;
 use crate::util::int_or_percent::{Round, count};
 use crate::util::lookup;
@@ -115,10 +115,7 @@ fn is_absolute(amount: Option<&IntOrString>) -> bool {
 
 /// Returns whether a budget selects a pod. An empty selector matches all pods; a missing one matches none.
 fn selects(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
-    let selector: Option<&LabelSelector> = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    selector
-        .and_then(|selector| Selector::try_from(selector.clone()).ok())
-        .is_some_and(|selector| matches(&selector, pod))
+    label_selector::selects(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()), pod.labels())
 }
 
 /// Resolves a pod's controller to the UID and replica count of the workload that scales it.

@@ -11,6 +11,7 @@ use client::k8s_openapi::api::core::v1::Pod;
 use crate::plugins::inter_pod_affinity::Affinity;
 use crate::plugins::node_fit::FilterFailure;
 use crate::plugins::topology_spread::Spread;
+use crate::plugins::volume_binding::ClaimUses;
 use crate::plugins::{node_fit, node_volume_limits, score, topology_spread, volume_binding};
 use crate::snapshot::{ClusterView, NodeView, Resources, nominated_node, priority, requests};
 
@@ -61,20 +62,35 @@ pub struct Filters<'a> {
 
 /// The cluster-wide state that the filters need.
 struct PreFilterState<'a> {
-    /// The pod's `ReadWriteOncePod` claims that another pod already uses.
-    claims_held: Vec<String>,
+    claims_held: ClaimUses,
     spread: Vec<Spread<'a>>,
     affinity: Affinity<'a>,
 }
 
 impl<'a> PreFilterState<'a> {
-    /// Computes the state, substituting `changed` for the node with the same name.
-    fn new(pod: &'a Pod, view: &'a ClusterView, changed: Option<&'a NodeView>) -> PreFilterState<'a> {
-        let nodes = view.influencing(pod, changed);
+    /// Computes the state from the pods on `nodes`.
+    fn new(pod: &'a Pod, view: &'a ClusterView, nodes: &[&'a NodeView]) -> PreFilterState<'a> {
         PreFilterState {
-            claims_held: volume_binding::conflicting_claims(pod, &nodes, view),
-            spread: topology_spread::constraints(pod, "DoNotSchedule", &nodes),
-            affinity: Affinity::new(pod, &nodes, view),
+            claims_held: volume_binding::conflicting_claims(pod, nodes, view),
+            spread: topology_spread::constraints(pod, "DoNotSchedule", nodes),
+            affinity: Affinity::new(pod, nodes, view),
+        }
+    }
+
+    /// Returns the state for filtering `changed`, which replaces the node of the same name. Preemption needs it for every
+    /// candidate victim, so this reads only that node's pods, as upstream's `AddPod` and `RemovePod` do.
+    fn updated(&self, pod: &'a Pod, view: &'a ClusterView, changed: &'a NodeView) -> PreFilterState<'a> {
+        let original = changed.node.metadata.name.as_ref().and_then(|name| view.nodes.get(name));
+        let before = PreFilterState::new(pod, view, original.map(Arc::as_ref).as_slice());
+        let mut after = PreFilterState::new(pod, view, &[changed]);
+        for (name, uses) in &mut after.claims_held {
+            *uses += self.claims_held[name] - before.claims_held[name];
+        }
+        let spreads = self.spread.iter().zip(&before.spread).zip(&after.spread);
+        PreFilterState {
+            spread: spreads.map(|((all, before), after)| all.updated(changed, before, after)).collect(),
+            affinity: self.affinity.updated(changed, &before.affinity, &after.affinity),
+            claims_held: after.claims_held,
         }
     }
 }
@@ -82,7 +98,8 @@ impl<'a> PreFilterState<'a> {
 impl<'a> Filters<'a> {
     /// Prepares the filters for `pod`.
     pub fn new(pod: &'a Pod, view: &'a ClusterView) -> Filters<'a> {
-        Filters { pod, view, requests: requests(pod), others: PreFilterState::new(pod, view, None) }
+        let others = PreFilterState::new(pod, view, &view.influencing(pod));
+        Filters { pod, view, requests: requests(pod), others }
     }
 
     /// Returns why the pod does not fit `node`; empty if it fits.
@@ -119,7 +136,7 @@ impl<'a> Filters<'a> {
         if !alone.is_empty() {
             return alone;
         }
-        let changed = is_changed.then(|| PreFilterState::new(self.pod, self.view, Some(node)));
+        let changed = is_changed.then(|| self.others.updated(self.pod, self.view, node));
         let others = changed.as_ref().unwrap_or(&self.others);
         volume_binding::failure(self.pod, node, self.view, &others.claims_held)
             .or_else(|| {
@@ -192,234 +209,4 @@ pub fn schedule(pod: &Pod, view: &ClusterView, rotation: &mut Rotation) -> Resul
 }
 
 #[cfg(test)]
-mod tests {
-    use client::k8s_openapi::api::core::v1::{Node, PodStatus};
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    fn node(name: &str, extra: Value) -> Arc<Node> {
-        let mut node = json!({
-            "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name, "zone": name}},
-            "status": {"allocatable": {"cpu": "2", "memory": "4Gi", "pods": "110"}},
-        });
-        merge(&mut node, extra);
-        Arc::new(serde_json::from_value(node).expect("a Node"))
-    }
-
-    fn pod(name: &str, on: &str, spec: Value) -> Arc<Pod> {
-        let mut pod = json!({
-            "metadata": {"name": name, "namespace": "ns", "uid": name, "labels": {"app": "web"}},
-            "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "500m"}}}]},
-        });
-        if !on.is_empty() {
-            pod["spec"]["nodeName"] = json!(on);
-        }
-        merge(&mut pod, json!({ "spec": spec }));
-        Arc::new(serde_json::from_value(pod).expect("a Pod"))
-    }
-
-    fn merge(into: &mut Value, from: Value) {
-        match (into, from) {
-            (Value::Object(into), Value::Object(from)) => {
-                for (key, value) in from {
-                    merge(into.entry(key).or_insert(Value::Null), value);
-                }
-            }
-            (into, from) => *into = from,
-        }
-    }
-
-    fn check(
-        nodes: Vec<Arc<Node>>,
-        existing_pods: Vec<Arc<Pod>>,
-        spec: Value,
-        expected: Result<&[&str], &str>,
-    ) {
-        let view = ClusterView::of(nodes, existing_pods);
-        let pod = pod("incoming", "", spec);
-        match (schedule(&pod, &view, &mut Rotation::default()), expected) {
-            (Ok(node), Ok(allowed)) => assert!(allowed.contains(&node.as_str()), "scheduled to {node}"),
-            (Err(why), Err(text)) => assert_eq!(why.to_string(), text),
-            (outcome, _) => panic!("{outcome:?}"),
-        }
-    }
-
-    #[test]
-    fn a_large_cluster_is_sampled_in_rotation() {
-        assert_eq!([10, 200, 1000, 5000, 10_000].map(feasible_nodes_wanted), [100, 100, 420, 500, 500]);
-        let nodes = (0..200).map(|n| node(&format!("n{n:03}"), json!({}))).collect();
-        let (view, mut rotation) = (ClusterView::of(nodes, Vec::new()), Rotation::default());
-        assert!(view.influencing(&pod("p", "", json!({})), None).is_empty());
-        for last_examined in ["n099", "n199", "n099"] {
-            schedule(&pod("p", "", json!({})), &view, &mut rotation).expect("fits");
-            assert_eq!(rotation.last_examined, last_examined);
-        }
-        let mut select =
-            |zone| schedule(&pod("p", "", json!({"nodeSelector": {"zone": zone}})), &view, &mut rotation);
-        assert_eq!(select("n099").as_deref(), Ok("n099"));
-        assert_eq!(select("none").map_err(|why| why.failures.len()), Err(200));
-    }
-
-    #[test]
-    fn resources_decide() {
-        let busy = || (0..4).map(|i| pod(&format!("p{i}"), "a", json!({}))).collect::<Vec<_>>();
-        check(vec![node("a", json!({})), node("b", json!({}))], busy(), json!({}), Ok(&["b"]));
-        check(
-            vec![node("a", json!({}))],
-            busy(),
-            json!({}),
-            Err("0/1 nodes are available: 1 Insufficient cpu."),
-        );
-    }
-
-    #[test]
-    fn node_without_topology_key_is_avoided() {
-        let mut outside = node("a", json!({}));
-        Arc::make_mut(&mut outside).metadata.labels.get_or_insert_default().remove("zone");
-        for when in ["DoNotSchedule", "ScheduleAnyway"] {
-            let both = ["zone", "kubernetes.io/hostname"].map(|key| {
-                json!({"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": when, "labelSelector": {}})
-            });
-            let nodes = vec![outside.clone(), node("b", json!({}))];
-            check(
-                nodes,
-                vec![pod("p", "b", json!({}))],
-                json!({"topologySpreadConstraints": both}),
-                Ok(&["b"]),
-            );
-        }
-    }
-
-    #[test]
-    fn preferences_of_existing_pods_count() {
-        let term = json!({"weight": 100, "podAffinityTerm": {"topologyKey": "zone", "labelSelector": {}}});
-        let alone = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [term]}});
-        let existing_pods = vec![
-            pod("p", "a", json!({"affinity": alone})),
-            pod("q", "b", json!({})),
-            pod("r", "b", json!({})),
-        ];
-        check(vec![node("a", json!({})), node("b", json!({}))], existing_pods, json!({}), Ok(&["b"]));
-    }
-
-    #[test]
-    fn failure_message_names_taints_and_cordons() {
-        let tainted =
-            node("a", json!({"spec": {"taints": [{"key": "k", "value": "v", "effect": "NoSchedule"}]}}));
-        let cordoned = node("b", json!({"spec": {"unschedulable": true}}));
-        let text =
-            "0/2 nodes are available: 1 node(s) had untolerated taint {k: v}, 1 node(s) were unschedulable.";
-        check(vec![tainted.clone(), cordoned], vec![], json!({}), Err(text));
-        let toleration = json!({"tolerations": [{"key": "k", "operator": "Exists"}]});
-        check(vec![tainted], vec![], toleration, Ok(&["a"]));
-    }
-
-    #[test]
-    fn selectors_and_affinity_choose_nodes() {
-        let nodes =
-            || vec![node("a", json!({})), node("b", json!({"metadata": {"labels": {"disk": "ssd"}}}))];
-        check(nodes(), vec![], json!({"nodeSelector": {"disk": "ssd"}}), Ok(&["b"]));
-        check(
-            nodes(),
-            vec![],
-            json!({"nodeSelector": {"disk": "tape"}}),
-            Err("0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector."),
-        );
-        let not_b = json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
-            {"nodeSelectorTerms": [{"matchExpressions": [{"key": "disk", "operator": "DoesNotExist"}]}]}}}});
-        check(nodes(), vec![], not_b, Ok(&["a"]));
-    }
-
-    #[test]
-    fn required_affinity_and_anti_affinity() {
-        let nodes = || vec![node("a", json!({})), node("b", json!({}))];
-        let term = json!({"labelSelector": {"matchLabels": {"app": "web"}}, "topologyKey": "kubernetes.io/hostname"});
-        let near =
-            json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
-        let anti_affinity_spec = json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
-        check(nodes(), vec![pod("p", "b", json!({}))], near.clone(), Ok(&["b"]));
-        check(nodes(), vec![], near, Ok(&["a", "b"]));
-        // One pod must match all terms; one pod per term is not enough.
-        let other = json!({"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": "zone"});
-        let both = json!({"affinity": {"podAffinity":
-            {"requiredDuringSchedulingIgnoredDuringExecution": [term, other]}}});
-        let mut db = Pod::clone(&pod("q", "b", json!({})));
-        db.metadata.labels = Some(BTreeMap::from([("app".to_owned(), "db".to_owned())]));
-        let rejected = "0/2 nodes are available: 2 node(s) didn't match pod affinity rules.";
-        check(nodes(), vec![pod("p", "b", json!({})), Arc::new(db)], both, Err(rejected));
-        check(nodes(), vec![pod("p", "b", json!({}))], anti_affinity_spec.clone(), Ok(&["a"]));
-        // Test the incoming pod's anti-affinity and that of existing pods separately.
-        let rejected = "0/2 nodes are available: 2 node(s) didn't match pod anti-affinity rules.";
-        check(
-            nodes(),
-            vec![pod("p", "a", json!({})), pod("q", "b", json!({}))],
-            anti_affinity_spec.clone(),
-            Err(rejected),
-        );
-        let rejected = "0/2 nodes are available: 2 node(s) didn't satisfy existing pods anti-affinity rules.";
-        check(
-            nodes(),
-            vec![pod("p", "a", anti_affinity_spec.clone()), pod("q", "b", anti_affinity_spec)],
-            json!({}),
-            Err(rejected),
-        );
-    }
-
-    #[test]
-    fn hard_spread_constraint_respects_max_skew() {
-        let nodes = vec![node("a", json!({})), node("b", json!({}))];
-        let existing_pods =
-            vec![pod("p", "a", json!({})), pod("q", "b", json!({})), pod("r", "b", json!({}))];
-        let spread = json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "zone",
-            "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]});
-        check(nodes, existing_pods, spread, Ok(&["a"]));
-    }
-
-    #[test]
-    fn host_ports_conflict_only_on_the_same_node() {
-        let port = json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]});
-        let nodes = vec![node("a", json!({})), node("b", json!({}))];
-        check(nodes, vec![pod("p", "a", port.clone())], port.clone(), Ok(&["b"]));
-        let text = "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports.";
-        check(vec![node("a", json!({}))], vec![pod("p", "a", port.clone())], port, Err(text));
-    }
-
-    /// Returns a pod nominated to node `a`.
-    fn nominated(priority: i32) -> Arc<Pod> {
-        let mut pod = Pod::clone(&pod("next", "", json!({ "priority": priority })));
-        pod.metadata.labels = Some(BTreeMap::from([("app".to_owned(), "db".to_owned())]));
-        pod.status = Some(PodStatus { nominated_node_name: Some("a".to_owned()), ..PodStatus::default() });
-        Arc::new(pod)
-    }
-
-    #[test]
-    fn nominated_pods_reserve_resources() {
-        let nodes = || vec![node("a", json!({}))];
-        let existing_pods = || {
-            let busy = (0..3).map(|i| pod(&format!("p{i}"), "a", json!({})));
-            busy.chain([nominated(5)]).collect::<Vec<_>>()
-        };
-        let rejected = Err("0/1 nodes are available: 1 Insufficient cpu.");
-        check(nodes(), existing_pods(), json!({"priority": 5}), rejected);
-        check(nodes(), existing_pods(), json!({"priority": 6}), Ok(&["a"]));
-        // A nominated pod does not satisfy affinity.
-        let term = json!({"labelSelector": {"matchLabels": {"app": "db"}}, "topologyKey": "zone"});
-        let near =
-            json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
-        let rejected = Err("0/1 nodes are available: 1 node(s) didn't match pod affinity rules.");
-        check(nodes(), vec![nominated(5)], near, rejected);
-    }
-
-    #[test]
-    fn nominated_node_is_preferred() {
-        let nodes = vec![node("a", json!({})), node("b", json!({}))];
-        let view = ClusterView::of(nodes, vec![pod("p", "a", json!({}))]);
-        assert_eq!(schedule(&nominated(5), &view, &mut Rotation::default()).as_deref(), Ok("a"));
-    }
-
-    #[test]
-    fn empty_cluster_is_reported() {
-        check(vec![], vec![], json!({}), Err("no nodes available to schedule pods"));
-    }
-}
+mod tests;

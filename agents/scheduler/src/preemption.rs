@@ -8,7 +8,7 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use client::kube::ResourceExt;
-use client::kube::core::{Selector, SelectorExt};
+use client::label_selector;
 use jiff::Timestamp;
 
 use crate::algorithm::{Filters, Unschedulable};
@@ -171,10 +171,8 @@ fn is_charged(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     {
         return false;
     }
-    let selector = budget.spec.as_ref().and_then(|spec| spec.selector.clone());
-    selector
-        .and_then(|selector| Selector::try_from(selector).ok())
-        .is_some_and(|selector| !selector.selects_all() && selector.matches(pod.labels()))
+    let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    label_selector::selects(selector.filter(|selector| !label_selector::is_empty(selector)), pod.labels())
 }
 
 /// Returns the ranking key of a candidate; lower is better.

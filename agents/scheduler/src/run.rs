@@ -409,7 +409,11 @@ impl Scheduler {
             "message": format!("{NAME}: preempting to accommodate a higher priority pod"),
             "lastTransitionTime": now_seconds(),
         }]});
-        self.patch_status(victim, condition).await?;
+        match self.patch_status(victim, condition).await {
+            // A pod at the size limit has no room for the condition, which must not protect it from preemption.
+            Err(kube::Error::Api(status)) if status.code == 413 => {}
+            patched => drop(patched?),
+        }
         let api: Api<Pod> = Api::namespaced(self.client.clone(), &victim.namespace().unwrap_or_default());
         api.delete(&victim.name_any(), &DeleteParams::default()).await.map(|_| ())
     }

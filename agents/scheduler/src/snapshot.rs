@@ -106,17 +106,13 @@ pub trait Attachments: std::fmt::Debug + Send + Sync {
 }
 
 impl ClusterView {
-    /// Returns the nodes whose pods can influence the placement of `pod` on other nodes, substituting `changed`
-    /// for the node with the same name. For most pods in most clusters there are none.
-    pub fn influencing<'a>(&'a self, pod: &Pod, changed: Option<&'a NodeView>) -> Vec<&'a NodeView> {
-        let is_unchanged = |node: &&NodeView| {
-            changed.is_none_or(|changed| changed.node.metadata.name != node.node.metadata.name)
-        };
+    /// Returns the nodes whose pods can influence the placement of `pod` on other nodes. For most pods in most clusters
+    /// there are none.
+    pub fn influencing(&self, pod: &Pod) -> Vec<&NodeView> {
         if depends_on_other_pods(pod) || !claim_names(pod).is_empty() {
-            self.nodes.values().map(Arc::as_ref).filter(is_unchanged).chain(changed).collect()
+            self.nodes.values().map(Arc::as_ref).collect()
         } else {
-            let nodes = self.with_affinity.iter().map(|name| self.nodes[name].as_ref());
-            nodes.filter(is_unchanged).chain(changed).collect()
+            self.with_affinity.iter().map(|name| self.nodes[name].as_ref()).collect()
         }
     }
 }

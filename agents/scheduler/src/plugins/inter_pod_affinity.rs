@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use client::k8s_openapi::api::core::v1::{Pod, PodAffinityTerm};
-use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use client::kube::ResourceExt;
+use client::label_selector::selects;
 
 use crate::plugins::node_fit::FilterFailure;
 use crate::pod_info::Selectable;
@@ -28,21 +28,18 @@ pub fn sum_for_node(node: &NodeView, domains: &Domains<'_>) -> i64 {
     labels.filter_map(|(key, value)| domains.get(&(key.as_str(), value.as_str()))).sum()
 }
 
-/// Returns whether `selector` matches `labels`. A missing or invalid selector matches nothing.
-pub fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
-    // Evaluated in place, because an attempt can call this for every pod in the cluster.
-    let Some(selector) = selector else { return false };
-    selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
-        && selector.match_expressions.iter().flatten().all(|requirement| {
-            let value = labels.get(&requirement.key);
-            match (requirement.operator.as_str(), &requirement.values) {
-                ("In", Some(values)) => value.is_some_and(|value| values.contains(value)),
-                ("NotIn", Some(values)) => value.is_none_or(|value| !values.contains(value)),
-                ("Exists", _) => value.is_some(),
-                ("DoesNotExist", _) => value.is_none(),
-                _ => false,
+/// Returns the counts in `all` for the domains of `node`, after replacing that node's part `before` by `after`.
+pub fn recount<'a>(node: &'a NodeView, [all, before, after]: [&Domains<'a>; 3]) -> Domains<'a> {
+    let mut own = Domains::new();
+    for (key, value) in node.node.labels() {
+        let domain = (key.as_str(), value.as_str());
+        for (domains, sign) in [(all, 1), (before, -1), (after, 1)] {
+            if let Some(count) = domains.get(&domain) {
+                *own.entry(domain).or_insert(0) += sign * count;
             }
-        })
+        }
+    }
+    own
 }
 
 /// Returns whether a term of `owner` matches `other` by namespace and labels.
@@ -114,8 +111,10 @@ pub struct Affinity<'a> {
     wanted: &'a [PodAffinityTerm],
     /// The domains that contain a pod matching all of those terms.
     wanted_near: Domains<'a>,
-    /// Whether no pod matches the terms yet but the incoming pod matches them itself.
-    is_first: bool,
+    /// The sum of the counts in `wanted_near`.
+    wanted_total: i64,
+    /// Whether the incoming pod matches the terms itself.
+    is_self_affine: bool,
     /// The domains excluded by the pod's own anti-affinity.
     avoided: Domains<'a>,
     /// The domains excluded by the anti-affinity of existing pods.
@@ -133,11 +132,12 @@ impl<'a> Affinity<'a> {
             for &node in
                 nodes.iter().filter(|node| node.pods.iter().any(|other| matches_all(other.selectable())))
             {
-                let domains = wanted.iter().filter_map(|term| domain(node, &term.topology_key));
-                wanted_near.extend(domains.map(|domain| (domain, 1)));
+                for domain in wanted.iter().filter_map(|term| domain(node, &term.topology_key)) {
+                    *wanted_near.entry(domain).or_insert(0) += 1;
+                }
             }
         }
-        let is_first = wanted_near.is_empty() && matches_all(Selectable::of(pod));
+        let (wanted_total, is_self_affine) = (wanted_near.values().sum(), matches_all(Selectable::of(pod)));
         let mut avoided = Domains::new();
         for term in required_anti_affinity(pod) {
             count(&mut avoided, 1, term, pod, nodes, view);
@@ -149,12 +149,24 @@ impl<'a> Affinity<'a> {
                     if let Some(domain) = domain(node, &term.topology_key)
                         && term_selects(term, other, Selectable::of(pod), view)
                     {
-                        avoiding.insert(domain, 1);
+                        *avoiding.entry(domain).or_insert(0) += 1;
                     }
                 }
             }
         }
-        Affinity { wanted, wanted_near, is_first, avoided, avoiding }
+        Affinity { wanted, wanted_near, wanted_total, is_self_affine, avoided, avoiding }
+    }
+
+    /// Returns the state for filtering `node` alone, after replacing its part `before` by `after`.
+    pub fn updated(&self, node: &'a NodeView, before: &Affinity<'a>, after: &Affinity<'a>) -> Affinity<'a> {
+        let states = [self, before, after];
+        Affinity {
+            wanted_near: recount(node, states.map(|state| &state.wanted_near)),
+            wanted_total: self.wanted_total - before.wanted_total + after.wanted_total,
+            avoided: recount(node, states.map(|state| &state.avoided)),
+            avoiding: recount(node, states.map(|state| &state.avoiding)),
+            ..*self
+        }
     }
 
     /// Returns why `node` violates the affinity rules, if it does.
@@ -172,9 +184,10 @@ impl<'a> Affinity<'a> {
     /// Returns whether each required term finds a matching pod in the node's domain. The first pod of a
     /// self-affine group may go to any node that has the topology labels.
     fn holds(&self, node: &NodeView) -> bool {
+        let is_first = self.is_self_affine && self.wanted_total == 0;
         self.wanted.iter().all(|term| {
             let domain = domain(node, &term.topology_key);
-            domain.is_some_and(|domain| self.is_first || self.wanted_near.contains_key(&domain))
+            domain.is_some_and(|domain| is_first || self.wanted_near.get(&domain) > Some(&0))
         })
     }
 }

@@ -18,7 +18,7 @@ const DEVICES_WEIGHT: i64 = 2;
 pub fn scores(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<i64> {
     let raw = |of: &dyn Fn(&NodeView) -> i64| nodes.iter().map(|node| of(node)).collect::<Vec<i64>>();
     let requested = nonzero_requests(pod);
-    let everywhere = view.influencing(pod, None);
+    let everywhere = view.influencing(pod);
     let near = inter_pod_affinity::preferences(pod, &everywhere, view);
     let soft = topology_spread::constraints(pod, "ScheduleAnyway", &everywhere);
     let parts = [

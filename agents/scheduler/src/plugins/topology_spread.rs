@@ -2,9 +2,10 @@
 
 use client::k8s_openapi::api::core::v1::{Pod, TopologySpreadConstraint};
 use client::kube::ResourceExt;
+use client::label_selector::selects;
 use client::node_fit::is_selected;
 
-use crate::plugins::inter_pod_affinity::{Domains, domain, selects};
+use crate::plugins::inter_pod_affinity::{Domains, domain, recount};
 use crate::plugins::node_fit::{FilterFailure, untolerated};
 use crate::pod_info::Selectable;
 use crate::snapshot::{NodeView, controller};
@@ -26,6 +27,8 @@ pub struct Spread<'a> {
     domains: Domains<'a>,
     /// The global minimum, or 0 if there are fewer than `minDomains` domains.
     least: i64,
+    /// The minimum without one domain that has the global minimum, or 0 if there are fewer than `minDomains` domains.
+    second_least: i64,
     /// Whether the incoming pod matches the constraint's selector.
     is_in_group: bool,
 }
@@ -54,8 +57,21 @@ impl<'a> Spread<'a> {
         }
         let is_enough =
             constraint.min_domains.is_none_or(|min| domains.len() >= usize::try_from(min).unwrap_or(0));
-        let least = if is_enough { domains.values().min().copied().unwrap_or(0) } else { 0 };
-        Spread { constraint, domains, least, is_in_group: in_group(constraint, pod, Selectable::of(pod)) }
+        let mut ascending: Vec<i64> =
+            if is_enough { domains.values().copied().collect() } else { vec![0, 0] };
+        ascending.sort_unstable();
+        let least = ascending.first().copied().unwrap_or(0);
+        let second_least = ascending.get(1).copied().unwrap_or(i64::MAX);
+        let is_in_group = in_group(constraint, pod, Selectable::of(pod));
+        Spread { constraint, domains, least, second_least, is_in_group }
+    }
+
+    /// Returns the counts for filtering `node` alone, after replacing its part `before` by `after`.
+    pub fn updated(&self, node: &'a NodeView, before: &Spread<'a>, after: &Spread<'a>) -> Spread<'a> {
+        let domains = recount(node, [self, before, after].map(|spread| &spread.domains));
+        let elsewhere = if self.around(node) == Some(self.least) { self.second_least } else { self.least };
+        let least = domains.values().next().map_or(self.least, |own| elsewhere.min(*own));
+        Spread { domains, least, ..*self }
     }
 
     /// Returns the number of matching pods in the node's domain, or `None` if the node lacks the topology

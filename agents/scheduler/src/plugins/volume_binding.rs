@@ -8,13 +8,13 @@ use std::sync::Arc;
 use client::k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use client::k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 use client::kube::ResourceExt;
+use client::label_selector::selects;
 use client::volume_claims::{
     NO_PROVISIONER, SELECTED_NODE, annotation, best_volume, claim_name, claim_names, class_of, is_bound,
     is_owned_by_pod, is_reachable, requested, volume_name,
 };
 use client::{ObjectKey, quantity};
 
-use crate::plugins::inter_pod_affinity::selects;
 use crate::plugins::node_fit::FilterFailure;
 use crate::snapshot::{ClusterView, NodeView, VolumeView};
 
@@ -168,26 +168,33 @@ fn provisions_on(class: &StorageClass, node: &NodeView) -> bool {
     class.provisioner != NO_PROVISIONER && (allowed.is_empty() || is_named)
 }
 
-/// Returns the names of the pod's `ReadWriteOncePod` claims that another pod uses.
-pub fn conflicting_claims(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> Vec<String> {
+/// The number of uses by other pods of each of a pod's `ReadWriteOncePod` claims, by name.
+pub type ClaimUses = BTreeMap<String, i64>;
+
+/// Counts the uses of the pod's `ReadWriteOncePod` claims by other pods on `nodes`.
+pub fn conflicting_claims(pod: &Pod, nodes: &[&NodeView], view: &ClusterView) -> ClaimUses {
     let is_exclusive = |claim: &PersistentVolumeClaim| {
         let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
         modes.iter().any(|mode| mode == "ReadWriteOncePod")
     };
-    let is_held = |name: &String| {
-        nodes.iter().flat_map(|node| &node.pods).filter(|other| other.has_claims).any(|other| {
-            other.metadata.namespace == pod.metadata.namespace
-                && other.metadata.uid != pod.metadata.uid
-                && claim_names(other).contains(name)
-        })
-    };
     let claims = view.volumes.claims_of(pod).into_iter();
     let exclusive = claims.filter(|(_, claim)| claim.is_some_and(|claim| is_exclusive(claim)));
-    exclusive.map(|(name, _)| name).filter(is_held).collect()
+    let mut uses: ClaimUses = exclusive.map(|(name, _)| (name, 0)).collect();
+    if uses.is_empty() {
+        return uses;
+    }
+    for other in nodes.iter().flat_map(|node| &node.pods).filter(|other| other.has_claims) {
+        if other.metadata.namespace == pod.metadata.namespace && other.metadata.uid != pod.metadata.uid {
+            for name in claim_names(other) {
+                uses.entry(name).and_modify(|count| *count += 1);
+            }
+        }
+    }
+    uses
 }
 
 /// Returns why the pod's volumes rule out `node`, if they do. `held` is the result of [`conflicting_claims`].
-pub fn failure(pod: &Pod, node: &NodeView, view: &ClusterView, held: &[String]) -> Option<FilterFailure> {
+pub fn failure(pod: &Pod, node: &NodeView, view: &ClusterView, held: &ClaimUses) -> Option<FilterFailure> {
     let mut taken = Vec::new();
     // Pods that each got only some of their volumes would wait for each other for ever.
     for other in node.node.metadata.name.iter().filter_map(|name| view.volumes.promised.get(name)).flatten() {
@@ -195,7 +202,7 @@ pub fn failure(pod: &Pod, node: &NodeView, view: &ClusterView, held: &[String]) 
     }
     for (name, claim) in view.volumes.claims_of(pod) {
         let claim = claim?;
-        if held.contains(&name) {
+        if held.get(&name) > Some(&0) {
             return Some(FilterFailure::resolvable(
                 "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode",
             ));
