@@ -8,6 +8,7 @@ pub mod placement;
 #[cfg(test)]
 mod tests;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,7 +148,7 @@ pub fn plan(view: &View<'_>, failures: &mut Backoffs) -> Plan {
     for pod in &claimed.owned {
         by_node.entry(target_node(pod).unwrap_or_default()).or_default().push(pod.clone());
     }
-    let sync = DaemonSetSync { view, hash: hash_of(&current), by_node };
+    let sync = DaemonSetSync { view, hash: hash_of(&current), by_node, desired: OnceCell::new() };
     let status = sync.status();
     let mut actions = Vec::new();
     if Some(&status) != set.status.as_ref() {
@@ -194,6 +195,8 @@ struct DaemonSetSync<'a> {
     /// The revision hash of the current template.
     hash: String,
     by_node: BTreeMap<String, Vec<Arc<Pod>>>,
+    /// The number of nodes that should run a pod. A surge needs it for each node.
+    desired: OnceCell<i32>,
 }
 
 impl DaemonSetSync<'_> {
@@ -299,7 +302,8 @@ impl DaemonSetSync<'_> {
     }
 
     fn rolling_limit(&self, field: &str, fallback: i32) -> i32 {
-        let desired = count_i32(self.view.nodes.iter().filter(|node| self.should_run_on(node).0).count());
+        let eligible = self.view.nodes.iter().filter(|node| self.should_run_on(node).0);
+        let desired = *self.desired.get_or_init(|| count_i32(eligible.count()));
         let value = self.rolling(|rolling| rolling[field].clone()).unwrap_or(Value::Null);
         let parsed = serde_json::from_value(value).ok();
         parsed.and_then(|value| count(&value, desired, Round::Up)).unwrap_or(fallback)

@@ -36,12 +36,12 @@ pub fn should_run(spec: &PodSpec, node: &Node) -> (bool, bool) {
     if wants_other || !is_selected(spec, node) {
         return (false, false);
     }
-    let mut tolerations = spec.tolerations.clone().unwrap_or_default();
-    tolerations.extend(added_tolerations(spec));
+    let added = added_tolerations(spec);
+    let tolerations = || spec.tolerations.iter().flatten().chain(&added);
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let tolerates_all = |effects: &[&str]| {
         let mut counting = taints.iter().filter(|taint| effects.contains(&taint.effect.as_str()));
-        counting.all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)))
+        counting.all(|taint| tolerations().any(|toleration| tolerates(toleration, taint)))
     };
     (tolerates_all(&["NoSchedule", "NoExecute"]), tolerates_all(&["NoExecute"]))
 }

@@ -131,13 +131,14 @@ pub fn sync_new_set(deployment: &Deployment, set: &ReplicaSet, sets: &ReplicaSet
 }
 
 fn append_history(history: &str, revision: i64) -> String {
-    let mut revisions: Vec<String> =
-        history.split(',').filter(|part| !part.is_empty()).map(str::to_owned).collect();
-    revisions.push(revision.to_string());
-    while revisions.len() > 1 && revisions.join(",").len() > HISTORY_MAX {
-        revisions.remove(0);
+    let mut kept = revision.to_string();
+    for older in history.rsplit(',').filter(|part| !part.is_empty()) {
+        if older.len() + 1 + kept.len() > HISTORY_MAX {
+            break;
+        }
+        kept = format!("{older},{kept}");
     }
-    revisions.join(",")
+    kept
 }
 
 /// Returns a patch that sets the Deployment's revision annotation, or `None` if it is up to date.

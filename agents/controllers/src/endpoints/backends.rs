@@ -90,13 +90,14 @@ pub fn address(pod: &Pod, ipv6: bool) -> Option<String> {
 /// Resolves the Service's ports against a pod, omitting named ports that the pod does not define.
 pub fn ports(service: &Service, pod: &Pod) -> Vec<Port> {
     let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
+    let named = named_ports(pod);
     let mut resolved: Vec<Port> = ports
         .iter()
         .filter_map(|port| {
             let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
             Some(Port {
                 name: port.name.clone().unwrap_or_default(),
-                port: target_port(port, &protocol, pod)?,
+                port: target_port(port, &protocol, &named)?,
                 protocol,
                 app_protocol: port.app_protocol.clone(),
             })
@@ -106,26 +107,30 @@ pub fn ports(service: &Service, pod: &Pod) -> Vec<Port> {
     resolved
 }
 
-fn target_port(port: &ServicePort, protocol: &str, pod: &Pod) -> Option<i32> {
-    match port.target_port.clone().unwrap_or(IntOrString::Int(port.port)) {
-        IntOrString::Int(0) => Some(port.port),
-        IntOrString::Int(number) => Some(number),
-        IntOrString::String(name) => {
-            let spec = pod.spec.as_ref()?;
-            let sidecars = spec
-                .init_containers
-                .iter()
-                .flatten()
-                .filter(|container| container.restart_policy.as_deref() == Some("Always"));
-            let mut named = spec
-                .containers
-                .iter()
-                .chain(sidecars)
-                .flat_map(|container| container.ports.iter().flatten())
-                .filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
-            named.find(|port| port.name.as_deref() == Some(name.as_str())).map(|port| port.container_port)
+fn target_port(port: &ServicePort, protocol: &str, named: &NamedPorts<'_>) -> Option<i32> {
+    match &port.target_port {
+        None | Some(IntOrString::Int(0)) => Some(port.port),
+        Some(IntOrString::Int(number)) => Some(*number),
+        Some(IntOrString::String(name)) => named.get(&(name.as_str(), protocol)).copied(),
+    }
+}
+
+/// Port numbers by name and protocol.
+type NamedPorts<'a> = BTreeMap<(&'a str, &'a str), i32>;
+
+/// Returns the named ports of a pod's containers and sidecars. Of several with one name, the first counts.
+fn named_ports(pod: &Pod) -> NamedPorts<'_> {
+    let mut named = NamedPorts::new();
+    let Some(spec) = &pod.spec else { return named };
+    let sidecars =
+        spec.init_containers.iter().flatten().filter(|it| it.restart_policy.as_deref() == Some("Always"));
+    for port in spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten())
+    {
+        if let Some(name) = &port.name {
+            named.entry((name, port.protocol.as_deref().unwrap_or("TCP"))).or_insert(port.container_port);
         }
     }
+    named
 }
 
 /// Returns the pod's hostname if it should get a DNS record under the Service.
