@@ -85,7 +85,7 @@ fn plan(view: &View<'_>) -> Vec<Action> {
     let (fenced, others): (Vec<_>, Vec<_>) =
         pods.into_iter().partition(|pod| pod.uid().is_some_and(|uid| record.pods.contains(&uid)));
     let mut actions: Vec<Action> = release_volumes(view, &fenced, &others).into_iter().collect();
-    actions.extend(fenced.iter().flat_map(|pod| delete(pod, view.now)));
+    actions.extend(Action::per_object(fenced.iter().map(|pod| delete(pod, view.now))));
     let release = record.advance(Phase::Released, &lease.resource_version().unwrap_or_default());
     actions.push(Action::patch(lease, "", release));
     actions
@@ -151,7 +151,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::test_support::typed;
+    use crate::test_support::{flatten, typed};
 
     /// Plans for a node whose Lease lists all pods but `plain`, and describes the writes.
     fn writes(phase: Phase, taints: Value) -> Vec<String> {
@@ -189,7 +189,7 @@ mod tests {
             Action::Delete { target, .. } => Some(format!("delete {}", target.name)),
             _ => None,
         };
-        actions.into_iter().filter_map(describe).collect()
+        flatten(actions).into_iter().filter_map(describe).collect()
     }
 
     #[test]

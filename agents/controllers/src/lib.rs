@@ -11,7 +11,8 @@
 //! - A key is synced again only after the caches reflect its previous writes, so a stale cache never causes
 //!   duplicate creations.
 //! - Caches are warm on every master, so a new leader starts without relisting.
-//! - Correctness does not depend on in-memory state, with one exception described in [`garbage_collector`].
+//! - Correctness does not depend on in-memory state from an earlier term, with one exception described in
+//!   [`garbage_collector`].
 
 pub mod framework;
 pub mod util;

@@ -106,17 +106,14 @@ pub fn plan(
         let spec = json!({"podCIDR": range.to_string(), "podCIDRs": [range.to_string()]});
         Action::patch(node, "", json!({"metadata": {"uid": node.metadata.uid}, "spec": spec}))
     };
-    unallocated
-        .map(Arc::as_ref)
-        .filter(|node| node.metadata.deletion_timestamp.is_none())
-        .map(allocate)
-        .collect()
+    let waiting = unallocated.map(Arc::as_ref).filter(|node| node.metadata.deletion_timestamp.is_none());
+    Vec::from_iter(Action::per_object(waiting.map(allocate).map(|action| vec![action])))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_support::typed;
+    use crate::test_support::{flatten, typed};
 
     fn check(pods: &str, mask: u8, reserved: &str, nodes: &[Option<&str>], expected: &[&str]) {
         let nodes: Vec<Arc<Node>> = nodes
@@ -131,7 +128,7 @@ mod tests {
         let pods = parse_cidr(pods).expect("valid CIDR");
         let config = CidrConfig { pods, node_mask: mask, reserved: parse_cidr(reserved) };
         let planned = plan(&nodes, &config, &mut BTreeMap::new());
-        let allocated: Vec<String> = planned
+        let allocated: Vec<String> = flatten(planned)
             .iter()
             .map(|action| match action {
                 Action::Patch { patch, .. } => patch["spec"]["podCIDR"].as_str().unwrap_or("").to_owned(),

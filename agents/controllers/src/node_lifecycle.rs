@@ -273,10 +273,10 @@ pub fn plan(view: &View<'_>) -> Vec<Action> {
     let mut actions: Vec<Action> = taint(view).into_iter().collect();
     // A kubelet that reports `Ready=False` still owns its pods' status and would overwrite the change.
     if ready_status(node) == "Unknown" {
-        for pod in view.pods.iter().filter(|pod| is_ready(pod)) {
-            actions.push(mark_not_ready(pod, view.now));
-            actions.push(Action::warning(pod.as_ref(), "NodeNotReady", "Node is not ready".to_owned()));
-        }
+        actions.extend(Action::per_object(view.pods.iter().filter(|pod| is_ready(pod)).map(|pod| {
+            let event = Action::warning(pod.as_ref(), "NodeNotReady", "Node is not ready".to_owned());
+            vec![mark_not_ready(pod, view.now), event]
+        })));
     }
     actions
 }
@@ -376,7 +376,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::test_support::{at, patch_of, typed};
+    use crate::test_support::{at, flatten, patch_of, typed};
 
     fn node(name: &str, ready: &str, taints: Value) -> Node {
         typed(json!({
@@ -463,7 +463,7 @@ mod tests {
             let now = Timestamp::UNIX_EPOCH;
             let view = View { node: &node, since_heartbeat: GRACE, pods, may_evict: true, grace: GRACE, now };
             let is_mark = |action: &&Action| matches!(action, Action::Update { subresource: "status", .. });
-            assert_eq!(plan(&view).iter().filter(is_mark).count(), marked, "{ready}");
+            assert_eq!(flatten(plan(&view)).iter().filter(is_mark).count(), marked, "{ready}");
         }
     }
 

@@ -121,16 +121,16 @@ pub fn plan(
     terminated_max: usize,
     now: Timestamp,
 ) -> Vec<Action> {
-    let mut actions = Vec::new();
+    let mut lists = Vec::new();
     let mut terminated: Vec<&Arc<Pod>> =
         pods.iter().filter(|pod| is_finished(pod) && !is_terminating(pod)).collect();
     if terminated.len() > terminated_max {
         terminated.sort_by_key(|pod| (&pod.metadata.creation_timestamp, &pod.metadata.name));
         let surplus = terminated.len() - terminated_max;
-        actions.extend(terminated.into_iter().take(surplus).map(|pod| force_delete(pod)));
+        lists.extend(terminated.into_iter().take(surplus).map(|pod| vec![force_delete(pod)]));
     }
     for pod in pods {
-        let node = node_name(pod);
+        let (node, mut actions) = (node_name(pod), Vec::new());
         if is_terminating(pod) && (node.is_empty() || out_of_service.contains(node)) {
             actions.extend((!is_finished(pod)).then(|| fail(pod)));
             actions.push(force_delete(pod));
@@ -147,14 +147,15 @@ pub fn plan(
             }
             actions.push(force_delete(pod));
         }
+        lists.push(actions);
     }
-    actions
+    Vec::from_iter(Action::per_object(lists))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_support::{at, deleted_at, typed};
+    use crate::test_support::{at, deleted_at, flatten, typed};
 
     fn pod(name: &str, node: &str, phase: &str, terminating: bool) -> Arc<Pod> {
         typed(json!({
@@ -168,7 +169,7 @@ mod tests {
         let now = at(1000);
         let missing = missing.iter().map(|(node, ago)| ((*node).to_owned(), at(1000 - ago))).collect();
         let actions = plan(pods, &missing, &BTreeSet::from(["lost".to_owned()]), 1, now);
-        let described: Vec<String> = actions
+        let described: Vec<String> = flatten(actions)
             .iter()
             .filter_map(|action| match action {
                 Action::Delete { target, .. } => Some(format!("delete {}", target.name)),

@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn orphans_are_adopted_before_scaling() {
         let actions = planned(&set(2), vec![pod("a", "orphan")], None);
-        let [Action::Patch { target, .. }] = &actions[..] else {
+        let [Action::VerifyUnchanged { .. }, Action::Patch { target, .. }] = &actions[..] else {
             panic!("expected an adoption, got {actions:?}")
         };
         assert_eq!(target.name, "a");

@@ -97,21 +97,22 @@ impl Controller for TaintEvictionController {
 
 /// Evicts the pods that are due, and requeues for the next one.
 pub fn plan(taints: &[Taint], pods: &[Arc<Pod>], future_times: &FutureTimes, now: Timestamp) -> Plan {
-    let mut planned = Plan::default();
+    let (mut evictions, mut delays) = (Vec::new(), Vec::new());
     for pod in pods {
         let Some(at) = eviction_time(pod, taints, future_times, now) else { continue };
         if at <= now {
             let event = format!("Marking for deletion Pod {}", ObjectKey::of(pod.as_ref()));
-            planned.actions.push(Action::normal(pod.as_ref(), "TaintManagerEviction", event));
             let message = "Taint manager: deleting due to NoExecute taint";
-            planned.actions.push(mark_disrupted(pod, "DeletionByTaintManager", message, None, now));
-            planned.actions.push(Action::delete(pod.as_ref(), ""));
+            evictions.push(vec![
+                Action::normal(pod.as_ref(), "TaintManagerEviction", event),
+                mark_disrupted(pod, "DeletionByTaintManager", message, None, now),
+                Action::delete(pod.as_ref(), ""),
+            ]);
         } else {
-            let left = at.duration_since(now).unsigned_abs() + Duration::from_millis(10);
-            planned.requeue_after = Some(planned.requeue_after.map_or(left, |earlier| earlier.min(left)));
+            delays.push(at.duration_since(now).unsigned_abs() + Duration::from_millis(10));
         }
     }
-    planned
+    Plan { actions: Vec::from_iter(Action::per_object(evictions)), requeue_after: delays.into_iter().min() }
 }
 
 /// Returns when the pod must be evicted, or `None` if it tolerates all taints indefinitely.
@@ -140,7 +141,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::test_support::{at, typed};
+    use crate::test_support::{at, flatten, typed};
 
     fn node(time_added: Option<&str>) -> Node {
         typed(json!({
@@ -187,7 +188,7 @@ mod tests {
         let now = Timestamp::from_second(110).expect("valid timestamp");
         let taints = timestamped_taints(&node(Some("1970-01-01T00:01:40Z")), &[], now);
         let planned = plan(&taints, &[Arc::new(pod)], &FutureTimes::default(), now);
-        let deletes = planned.actions.iter().any(|action| matches!(action, Action::Delete { .. }));
+        let deletes = flatten(planned.actions).iter().any(|action| matches!(action, Action::Delete { .. }));
         assert_eq!((deletes, planned.requeue_after.map(|left| left.as_secs())), (evicted, again_seconds));
     }
 

@@ -32,3 +32,9 @@ pub(crate) fn patch_of(action: &Action) -> &Value {
     let Action::Patch { patch, .. } = action else { panic!("expected a patch, got {action:?}") };
     patch
 }
+
+/// Replaces each [`Action::PerObject`] with the actions that it contains.
+pub(crate) fn flatten(actions: Vec<Action>) -> Vec<Action> {
+    let expand = |action| if let Action::PerObject(lists) = action { lists.concat() } else { vec![action] };
+    actions.into_iter().flat_map(expand).collect()
+}

@@ -2,6 +2,7 @@
 
 mod convergence;
 mod fake_api_server;
+mod rejected_writes;
 mod stale_caches;
 
 use std::sync::Arc;

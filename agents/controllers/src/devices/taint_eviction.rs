@@ -96,7 +96,7 @@ impl DeviceTaintEvictionController {
     }
 
     fn plan_eviction(&self, claim: &ResourceClaim, now: Timestamp) -> Plan {
-        let mut actions = Vec::new();
+        let mut evictions = Vec::new();
         let mut delays = Vec::new();
         for pod in self.users(claim) {
             let node = node_name(&pod);
@@ -109,15 +109,16 @@ impl DeviceTaintEvictionController {
                 continue;
             }
             let message = "Device Taint manager: deleting due to NoExecute taint";
-            actions.push(mark_disrupted(&pod, "DeletionByDeviceTaintManager", message, None, now));
-            actions.push(Action::normal(
-                pod.as_ref(),
-                "DeviceTaintManagerEviction",
-                "Marking for deletion".to_owned(),
-            ));
-            actions.push(Action::delete(pod.as_ref(), ""));
+            evictions.push(vec![
+                mark_disrupted(&pod, "DeletionByDeviceTaintManager", message, None, now),
+                Action::normal(pod.as_ref(), "DeviceTaintManagerEviction", "Marking for deletion".to_owned()),
+                Action::delete(pod.as_ref(), ""),
+            ]);
         }
-        Plan { actions, requeue_after: delays.into_iter().min() }
+        Plan {
+            actions: Vec::from_iter(Action::per_object(evictions)),
+            requeue_after: delays.into_iter().min(),
+        }
     }
 
     fn plan_status(&self, rule: &DeviceTaintRule, now: Timestamp) -> Plan {

@@ -180,6 +180,10 @@ pub enum Action {
     /// Runs independent actions concurrently with slow start: one first, then twice as many in each step,
     /// stopping after a failure.
     Batch(Vec<Action>),
+    /// Runs one list of actions for each of several objects, which may belong to different tenants. A failure ends
+    /// only its own list, and becomes the failure of this action once the other lists have run. An update that would
+    /// exceed the size limit of its object is skipped instead, because no retry could succeed.
+    PerObject(Vec<Vec<Action>>),
     /// Records a core/v1 Event.
     Event {
         /// The object that the event is about.
@@ -194,6 +198,12 @@ pub enum Action {
 }
 
 impl Action {
+    /// Returns an [`Action::PerObject`] of the `lists` that are not empty, or `None` if all are.
+    pub fn per_object(lists: impl IntoIterator<Item = Vec<Action>>) -> Option<Action> {
+        let lists: Vec<Vec<Action>> = lists.into_iter().filter(|list| !list.is_empty()).collect();
+        (!lists.is_empty()).then_some(Action::PerObject(lists))
+    }
+
     /// Creates a `Normal` event.
     pub fn normal<K: Kind>(object: &K, reason: &'static str, message: String) -> Action {
         Action::Event { regarding: Box::new(reference(object)), event_type: "Normal", reason, message }

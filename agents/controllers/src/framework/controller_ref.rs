@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use client::ObjectKey;
 use client::informer::Kind;
 use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 use client::kube::core::{Selector, SelectorExt};
 use client::kube::{Resource, ResourceExt};
+use client::{ObjectKey, label_selector};
 use serde_json::{Value, json};
 
 use crate::framework::action::Action;
@@ -40,7 +40,7 @@ pub fn controller_key<O: Kind>(meta: &ObjectMeta) -> Option<ObjectKey> {
 
 /// Returns whether a workload's selector matches `object`.
 pub fn selects<K: Resource>(selector: Option<&LabelSelector>, object: &K) -> bool {
-    selector.and_then(workload_selector).is_some_and(|selector| matches(&selector, object))
+    label_selector::selects(selector.filter(|selector| !label_selector::is_empty(selector)), object.labels())
 }
 
 /// Returns whether the object with this UID controls `object`.
@@ -62,9 +62,7 @@ pub fn controller_reference<K: Kind>(owner: &K) -> Value {
 
 /// Converts a workload's selector. Returns `None` if it is invalid or empty, since both match nothing.
 pub fn workload_selector(selector: &LabelSelector) -> Option<Selector> {
-    let empty = selector.match_labels.as_ref().is_none_or(|labels| labels.is_empty())
-        && selector.match_expressions.as_ref().is_none_or(|expressions| expressions.is_empty());
-    if empty { None } else { Selector::try_from(selector.clone()).ok() }
+    if label_selector::is_empty(selector) { None } else { Selector::try_from(selector.clone()).ok() }
 }
 
 /// Returns whether the labels of `object` match.
@@ -77,7 +75,7 @@ pub fn matches<K: Resource>(selector: &Selector, object: &K) -> bool {
 pub struct Claimed<K> {
     /// The objects that the owner controls and selects.
     pub owned: Vec<Arc<K>>,
-    /// The patches that adopt or release objects. Adopted objects appear in `owned` on a later sync.
+    /// The actions that adopt or release objects. Adopted objects appear in `owned` on a later sync.
     pub changes: Vec<Action>,
 }
 
@@ -87,6 +85,8 @@ pub fn claim<O: Kind, K: Kind>(owner: &O, selector: &Selector, objects: Vec<Arc<
     let uid = owner.meta().uid.clone().unwrap_or_default();
     let is_owner_terminating = owner.meta().deletion_timestamp.is_some();
     let mut claimed = Claimed { owned: Vec::new(), changes: Vec::new() };
+    // The garbage collector would delete an object that is adopted by an owner which is only in the cache.
+    let mut owner_check = Some(Action::verify_unchanged(owner));
     for object in objects {
         match controller_of(object.as_ref()) {
             Some(controller) if controller.uid == uid => {
@@ -103,6 +103,7 @@ pub fn claim<O: Kind, K: Kind>(owner: &O, selector: &Selector, objects: Vec<Arc<
             None => {
                 let is_terminating = object.meta().deletion_timestamp.is_some();
                 if !is_owner_terminating && !is_terminating && matches(selector, object.as_ref()) {
+                    claimed.changes.extend(owner_check.take());
                     claimed.changes.push(with_owners(object.as_ref(), |owners| {
                         owners.retain(|owner| owner["uid"] != json!(uid));
                         owners.push(controller_reference(owner));
@@ -140,7 +141,7 @@ mod tests {
         let claimed = claim(&owner, &selector, vec![Arc::new(pod)]);
         assert_eq!(claimed.owned.len(), owned);
         let patched =
-            claimed.changes.first().map(|change| patch_of(change)["metadata"]["ownerReferences"].clone());
+            claimed.changes.last().map(|change| patch_of(change)["metadata"]["ownerReferences"].clone());
         assert_eq!(patched, new_owners);
     }
 

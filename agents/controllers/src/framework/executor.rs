@@ -38,10 +38,36 @@ impl Executor<'_> {
         for action in actions {
             match action {
                 Action::Batch(actions) => self.slow_start_batch(actions).await?,
+                Action::PerObject(lists) => self.execute_per_object(lists).await?,
                 action => self.execute_one(action).await?,
             }
         }
         Ok(())
+    }
+
+    async fn execute_per_object(&self, lists: &[Vec<Action>]) -> Result<(), ActionError> {
+        let mut outcome = Ok(());
+        for list in lists {
+            for action in list {
+                match self.execute_one(action).await {
+                    Ok(()) => {}
+                    // These concern the server, so the other objects would fail too.
+                    Err(error @ (ActionError::Fenced | ActionError::Failed { code: 0 | 503 | 504, .. })) => {
+                        return Err(error);
+                    }
+                    Err(error @ ActionError::Failed { code: 413, .. })
+                        if !matches!(action, Action::Delete { .. }) =>
+                    {
+                        tracing::warn!(%error, "skipping an update; make the object smaller, or delete it");
+                    }
+                    Err(error) => {
+                        outcome = outcome.and(Err(error));
+                        break;
+                    }
+                }
+            }
+        }
+        outcome
     }
 
     async fn slow_start_batch(&self, mut actions: &[Action]) -> Result<(), ActionError> {
@@ -105,8 +131,8 @@ impl Executor<'_> {
                 self.recorder.record(regarding, event_type, reason, message, self.now).await;
                 Ok(Response::Empty)
             }
-            // Batches do not nest; `execute` expands them.
-            Action::Batch(_) => Ok(Response::Empty),
+            // These do not nest; `execute` expands them.
+            Action::Batch(_) | Action::PerObject(_) => Ok(Response::Empty),
         }
     }
 

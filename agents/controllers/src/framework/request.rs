@@ -50,7 +50,6 @@ pub(super) async fn get(client: &Client, path: &str) -> Result<Value, RequestErr
 }
 
 /// Sends a request and decodes the response as a `T`, which may leave out the fields that the caller does not need.
-/// Sends a request and decodes the response as a `T`, which may leave out the fields that the caller does not need.
 pub(super) async fn send<T: DeserializeOwned>(
     client: &Client,
     method: Method,

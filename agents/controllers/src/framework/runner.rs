@@ -129,14 +129,17 @@ impl Term {
         };
         let executor =
             Executor { client: &self.client, recorder: &self.recorder, now, on_result: &on_result };
-        match executor.execute(&plan.actions).await {
-            Ok(()) => {
-                self.queue.forget(key);
-                if let Some(delay) = plan.requeue_after {
-                    self.queue.add_after(key.clone(), delay.min(REQUEUE_DELAY_MAX));
-                }
-            }
-            Err(error) => self.requeue(key, &error),
+        let outcome = executor.execute(&plan.actions).await;
+        match &outcome {
+            Ok(()) => self.queue.forget(key),
+            Err(error) => self.requeue(key, error),
+        }
+        // The backoff for one failing object must not postpone the work that falls due for the others.
+        let is_shared = plan.actions.iter().any(|action| matches!(action, Action::PerObject(_)));
+        if let Some(delay) = plan.requeue_after
+            && (outcome.is_ok() || is_shared)
+        {
+            self.queue.add_after(key.clone(), delay.min(REQUEUE_DELAY_MAX));
         }
     }
 

@@ -360,7 +360,11 @@ fn pods_are_tracked_as_long_as_the_job_controls_them() {
             "spec": {"containers": []}, "status": {"phase": "Running"},
         })];
         let planned = cluster.plan();
-        let [Action::Patch { patch, .. }] = &planned.actions[..] else { panic!("{planned:?}") };
+        let ([Action::Patch { patch, .. }] | [Action::VerifyUnchanged { .. }, Action::Patch { patch, .. }]) =
+            &planned.actions[..]
+        else {
+            panic!("{planned:?}")
+        };
         assert_eq!(patch["metadata"]["finalizers"], expected);
     };
     let ours =

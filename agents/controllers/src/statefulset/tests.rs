@@ -90,6 +90,7 @@ impl Cluster {
                     .insert(target.name, Arc::new(serde_json::from_value(claim).expect("valid claim")));
             }
             Action::Update { object, .. } => self.set["status"] = object["status"].clone(),
+            Action::VerifyUnchanged { .. } => {}
             other => panic!("unexpected action: {other:?}"),
         }
     }

@@ -13,7 +13,7 @@ pub(super) const VOLUME: Kind = ("", "PersistentVolume");
 pub(super) const ATTACHMENT: Kind = ("storage.k8s.io", "VolumeAttachment");
 const SERVICE: Kind = ("", "Service");
 const SLICE: Kind = ("discovery.k8s.io", "EndpointSlice");
-const STATEFUL_SET: Kind = ("apps", "StatefulSet");
+pub(super) const STATEFUL_SET: Kind = ("apps", "StatefulSet");
 
 /// Runs one controller until the returned sender is dropped.
 pub(super) async fn start_one(

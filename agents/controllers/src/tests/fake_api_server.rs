@@ -30,6 +30,10 @@ pub(super) struct State {
     pub(super) broken: BTreeSet<Kind>,
     /// The resources whose watches deliver nothing.
     pub(super) lagging: BTreeSet<Kind>,
+    /// The names of the objects that cannot be updated or patched, each with the status code of that failure.
+    pub(super) rejected: BTreeMap<&'static str, u16>,
+    /// Whether creations respond with 504 although they take effect.
+    pub(super) creations_time_out: bool,
     revision: u64,
     /// Keyed by collection and name.
     objects: BTreeMap<(String, String), Value>,
@@ -48,6 +52,22 @@ fn plural((_, kind): Kind) -> String {
 
 fn collection(kind: Kind) -> String {
     format!("{}/{}", kind.0, plural(kind))
+}
+
+fn failure(code: u16, reason: &str) -> (u16, Value) {
+    (code, json!({"status": "Failure", "code": code, "reason": reason}))
+}
+
+/// Applies a JSON merge patch (RFC 7386).
+fn merge(target: &mut Value, patch: &Value) {
+    let Some(fields) = patch.as_object() else { return target.clone_from(patch) };
+    for (name, value) in fields {
+        match target.as_object_mut() {
+            Some(target) if value.is_null() => drop(target.remove(name)),
+            None if value.is_null() => {}
+            _ => merge(&mut target[name], value),
+        }
+    }
 }
 
 impl State {
@@ -113,7 +133,12 @@ impl State {
 
     fn handle(&mut self, method: &Method, collection: &str, name: Option<&str>, body: Value) -> (u16, Value) {
         if method == Method::POST {
-            return (201, self.create(collection, body));
+            let name = body["metadata"]["name"].as_str().unwrap_or_default();
+            if self.objects.contains_key(&(collection.to_owned(), name.to_owned())) {
+                return failure(409, "AlreadyExists");
+            }
+            let created = self.create(collection, body);
+            return if self.creations_time_out { failure(504, "Timeout") } else { (201, created) };
         }
         let Some(name) = name else {
             let items = self.list(collection);
@@ -135,17 +160,16 @@ impl State {
         };
         let expected = &body["metadata"]["resourceVersion"];
         if !expected.is_null() && *expected != object["metadata"]["resourceVersion"] {
-            return (409, json!({"status": "Failure", "code": 409, "reason": "Conflict"}));
+            return failure(409, "Conflict");
+        }
+        if let (&Method::PUT | &Method::PATCH, Some(code)) = (method, self.rejected.get(name)) {
+            return failure(*code, "Rejected");
         }
         let object = match *method {
             Method::DELETE => self.delete(collection, object),
             Method::PUT => self.write(collection, body),
             Method::PATCH => {
-                for (section, fields) in body.as_object().into_iter().flatten() {
-                    for (field, value) in fields.as_object().into_iter().flatten() {
-                        object[section][field] = value.clone();
-                    }
-                }
+                merge(&mut object, &body);
                 self.write(collection, object)
             }
             _ => object,
@@ -224,7 +248,7 @@ impl FakeApiServer {
         };
         let target = format!("{group}/{}", rest[0]);
         if self.state().broken.iter().any(|kind| collection(*kind) == target) {
-            return reply((503, json!({"status": "Failure", "code": 503, "reason": "ServiceUnavailable"})));
+            return reply(failure(503, "ServiceUnavailable"));
         }
         let query: BTreeMap<&str, &str> =
             head.uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('=')).collect();

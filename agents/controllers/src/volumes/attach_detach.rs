@@ -22,9 +22,10 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::{claim_key, claim_phase, patch_status};
-use crate::framework::action::Action;
+use crate::framework::action::{Action, ActionError, ActionResult};
 use crate::framework::builder::Builder;
-use crate::framework::controller::{Plan, Queue, Runnable};
+use crate::framework::controller::{Controller, Plan, Queue, Runnable};
+use crate::framework::key_state::KeyState;
 use crate::pod_gc::is_out_of_service;
 use crate::util::future_times::FutureTimes;
 use crate::util::lookup;
@@ -47,11 +48,12 @@ pub fn attacher(informers: &Informers) -> Runnable {
         drivers: builder.cache(),
         nodes: builder.cache(),
         future_times: FutureTimes::default(),
+        attaching: Arc::default(),
     };
     attacher.watch(&builder.queue());
     let lister = attacher.clone();
     builder.start_with_keys(move || lister.keys());
-    builder.plan_with(move |key, now| attacher.plan(key, now))
+    builder.build(attacher)
 }
 
 #[derive(Clone)]
@@ -63,6 +65,8 @@ struct VolumeAttacher {
     drivers: Informer<CSIDriver>,
     nodes: Informer<Node>,
     future_times: FutureTimes,
+    /// See [`View::attaching_to`].
+    attaching: Arc<KeyState<String>>,
 }
 
 impl VolumeAttacher {
@@ -145,6 +149,12 @@ impl VolumeAttacher {
         }
         Vec::from_iter(keys)
     }
+}
+
+impl Controller for VolumeAttacher {
+    fn reset(&self) {
+        self.attaching.clear();
+    }
 
     fn plan(&self, key: &ObjectKey, now: Timestamp) -> Plan {
         let index = Index {
@@ -158,20 +168,36 @@ impl VolumeAttacher {
             .iter()
             .filter_map(|attachment| self.nodes.get(&ObjectKey::new("", &attachment.spec.node_name)));
         let Some(volume) = self.volumes.get(key) else {
+            self.attaching.forget(key);
             return plan_orphans(&key.name, &attachments, &Vec::from_iter(nodes), &self.future_times, now);
         };
         let claim = claim_key(&volume).unwrap_or_default();
         let driver = csi(&volume).and_then(|csi| self.drivers.get(&ObjectKey::new("", &csi.driver)));
-        plan(&View {
+        let planned = plan(&View {
             volume: &volume,
             driver: driver.as_deref(),
             claim: self.claims.get(&claim).as_deref(),
             pods: lookup::pods_with_claim(&self.pods, &claim.namespace, &claim.name),
             nodes: nodes.collect(),
             attachments,
+            attaching_to: self.attaching.get(key).as_deref(),
             future_times: &self.future_times,
             now,
-        })
+        });
+        if !planned.actions.iter().any(|action| matches!(action, Action::Create { .. })) {
+            self.attaching.forget(key);
+        }
+        planned
+    }
+
+    fn on_result(&self, key: &ObjectKey, action: &Action, result: ActionResult<'_>) -> Option<Action> {
+        let is_rejected = matches!(result, Err(ActionError::Failed { code: 400..500, .. }));
+        if let Action::Create { object, .. } = action
+            && !is_rejected
+        {
+            self.attaching.set(key, object["spec"]["nodeName"].as_str().map(str::to_owned));
+        }
+        None
     }
 }
 
@@ -188,7 +214,9 @@ pub struct View<'a> {
     pub pods: Vec<Arc<Pod>>,
     /// Its attachments.
     pub attachments: Vec<Arc<VolumeAttachment>>,
-    /// Their nodes.
+    /// The node of an attachment that an earlier sync has created, or may have created with a request that timed out.
+    pub attaching_to: Option<&'a str>,
+    /// The nodes of the attachments.
     pub nodes: Vec<Arc<Node>>,
     /// Corrects the timestamps of the attachments and nodes.
     pub future_times: &'a FutureTimes,
@@ -248,6 +276,15 @@ pub fn plan(view: &View<'_>) -> Plan {
             _ => {}
         }
     }
+    // The creation is repeated until the cache shows the attachment, and no other node gets the volume meanwhile.
+    if let Some(node) = view.attaching_to
+        && is_exclusive(view.volume)
+        && attached.is_empty()
+    {
+        attached.insert(node);
+        actions.push(attach(name, csi, node));
+        delays.push(ATTACH_WAIT_MAX);
+    }
     for (node, pods) in &users {
         if attached.contains(node) {
             continue;
@@ -259,15 +296,17 @@ pub fn plan(view: &View<'_>) -> Plan {
             continue;
         }
         attached.insert(*node);
-        let object = json!({
-            "metadata": {"name": attachment_name(csi, node)},
-            "spec": {
-                "attacher": csi.driver, "nodeName": node, "source": {"persistentVolumeName": name},
-            },
-        });
-        actions.push(Action::create::<VolumeAttachment>("", object));
+        actions.push(attach(name, csi, node));
     }
     Plan { actions, requeue_after: delays.into_iter().min() }
+}
+
+fn attach(volume: &str, csi: &CSIPersistentVolumeSource, node: &str) -> Action {
+    let spec = json!({"attacher": csi.driver, "nodeName": node, "source": {"persistentVolumeName": volume}});
+    Action::create::<VolumeAttachment>(
+        "",
+        json!({"metadata": {"name": attachment_name(csi, node)}, "spec": spec}),
+    )
 }
 
 /// Detaches a volume whose PersistentVolume is gone. Only the attachers that call their driver keep that from happening.

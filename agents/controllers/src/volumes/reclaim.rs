@@ -69,6 +69,11 @@ pub fn plan(
     claim: Option<&PersistentVolumeClaim>,
     node: Option<&Node>,
 ) -> Vec<Action> {
+    if !is_reclaimable(volume, claim)
+        && let Some(withdrawal) = withdraw_removal(volume, node)
+    {
+        return vec![withdrawal];
+    }
     let phase = |wanted: &str| {
         if volume_phase(volume) == wanted {
             return Vec::new();
@@ -124,6 +129,31 @@ pub fn plan(
 
 fn policy(volume: &PersistentVolume) -> Option<&str> {
     volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref()
+}
+
+/// Returns whether a volume has the policy `Delete`, and is bound to a claim that is gone or uses another volume.
+fn is_reclaimable(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> bool {
+    let uid =
+        volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_deref()).unwrap_or_default();
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let is_claimed = claim.is_some_and(|claim| {
+        claim.metadata.uid.as_deref() == Some(uid) && ["", name].contains(&volume_name(claim))
+    });
+    policy(volume) == Some("Delete") && !uid.is_empty() && !is_claimed
+}
+
+/// Returns the next step in taking back a request to remove the volume's directory, if one was made. An administrator
+/// can rescue a released volume for as long as its node is down.
+fn withdraw_removal(volume: &PersistentVolume, node: Option<&Node>) -> Option<Action> {
+    let (_, dir) = location(volume)?;
+    if let Some(node) = node
+        && dirs_to_remove(node).contains(&dir)
+    {
+        let others: Vec<&str> = dirs_to_remove(node).into_iter().filter(|listed| *listed != dir).collect();
+        return Some(set_removals(node, &others));
+    }
+    annotation(volume, REMOVAL_REQUESTED)?;
+    Some(patch(volume, json!({"metadata": {"annotations": {REMOVAL_REQUESTED: Value::Null}}})))
 }
 
 /// Applies the reclaim policy of a released volume.
@@ -187,8 +217,12 @@ fn request_removal(volume: &PersistentVolume, node: &Node, dir: &str) -> Option<
         return None;
     }
     listed.push(dir);
-    let names = json!({REMOVE_DIRS: listed.join(",")});
-    Some(vec![Action::verify_unchanged(volume), patch(node, json!({"metadata": {"annotations": names}}))])
+    Some(vec![Action::verify_unchanged(volume), set_removals(node, &listed)])
+}
+
+fn set_removals(node: &Node, dirs: &[&str]) -> Action {
+    let names = (!dirs.is_empty()).then(|| dirs.join(","));
+    patch(node, json!({"metadata": {"annotations": {REMOVE_DIRS: names}}}))
 }
 
 #[cfg(test)]

@@ -68,30 +68,34 @@ pub(crate) async fn run(node: Arc<NodeContext>) {
     node.nodes.on_change(move |_| notify.notify_one());
     let api: Api<Node> = Api::all(node.client.clone());
     loop {
-        let me = node.cached();
-        let listed: Vec<String> = me.iter().flat_map(|me| dirs_to_remove(me)).map(str::to_owned).collect();
-        if let Some(me) = me.filter(|_| !listed.is_empty()) {
+        if node.cached().is_some_and(|me| !dirs_to_remove(&me).is_empty()) {
             let root = node.host.locate(&node.config.local_path_dir);
-            let requested = listed.clone();
-            let removing = tokio::task::spawn_blocking(move || remove_all(&root, listed)).await;
-            // After a panic, keep every entry for the next attempt.
-            let left = removing.unwrap_or(requested);
-            let value = if left.is_empty() { Value::Null } else { json!(left.join(",")) };
-            let patch = json!({"metadata": {
-                "resourceVersion": me.metadata.resource_version, "annotations": {REMOVE_DIRS: value},
-            }});
-            let written =
-                api.patch(&node.config.node_name, &PatchParams::default(), &Patch::Merge(patch)).await;
-            if let Err(error) = &written {
-                tracing::debug!(%error, "failed to update volume removal annotation");
+            let outcome = remove_listed(&api, &node.config.node_name, root).await;
+            if let Err(error) = &outcome {
+                tracing::debug!(%error, "failed to read or update the volume removal annotation");
             }
-            if written.is_err() || !left.is_empty() {
+            if !matches!(outcome, Ok(true)) {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
         }
         changed.notified().await;
     }
+}
+
+/// Removes the directories below `root` that the Node lists, and returns whether all of them are gone.
+async fn remove_listed(api: &Api<Node>, name: &str, root: PathBuf) -> Result<bool, client::kube::Error> {
+    // After a partition, the cache replays requests that have been withdrawn since.
+    let me = api.get(name).await?;
+    let listed: Vec<String> = dirs_to_remove(&me).into_iter().map(str::to_owned).collect();
+    let requested = listed.clone();
+    let removing = tokio::task::spawn_blocking(move || remove_all(&root, listed)).await;
+    // After a panic, keep every entry for the next attempt.
+    let left = removing.unwrap_or(requested);
+    let value = if left.is_empty() { Value::Null } else { json!(left.join(",")) };
+    let metadata = json!({"resourceVersion": me.resource_version(), "annotations": {REMOVE_DIRS: value}});
+    api.patch(name, &PatchParams::default(), &Patch::Merge(json!({"metadata": metadata}))).await?;
+    Ok(left.is_empty())
 }
 
 /// Removes the named directories and returns those that could not be removed.

@@ -7,7 +7,7 @@ use e2e::{Scenario, eventually};
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    TIMEOUT, certificate_request, create_namespace, get, object, shared, template, wait_for_event,
+    TIMEOUT, certificate_request, create_namespace, get, object, pod, shared, template, wait_for_event,
     wait_for_value,
 };
 
@@ -30,6 +30,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "controllers::csr_is_approved_and_signed", run: csr_is_approved_and_signed },
     Scenario { name: "controllers::service_account_token_secret", run: service_account_token_secret },
 ];
+
+/// Its writes of several megabytes are too slow for `make test`.
+pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] =
+    &[Scenario { name: "controllers::pod_at_the_size_limit", run: pod_at_the_size_limit }];
 
 fn job_completion_failure_and_suspension() -> Result<()> {
     let cluster = shared()?;
@@ -383,4 +387,31 @@ fn service_account_token_secret() -> Result<()> {
         ensure!(name.is_empty(), "{name}");
         Ok(())
     })
+}
+
+/// No condition can be added to such a pod. That must keep neither it nor the other pods on a tainted node.
+fn pod_at_the_size_limit() -> Result<()> {
+    let kubectl = create_namespace(&shared()?.kubectl()?, "size-limit")?;
+    kubectl.apply(&object("v1", "Node", "absent", json!({})))?;
+    let spec = json!({"nodeName": "absent", "terminationGracePeriodSeconds": 30});
+    for (name, bytes) in [("a", 3_000_000), ("b", 1)] {
+        kubectl
+            .run_with_input(&["create", "-f", "-"], &pod(name, "none", &[&"x".repeat(bytes)], &spec))?
+            .ok()?;
+    }
+    // Each patch adds half as many labels as the one before, if they fit.
+    for count in (0..=14).rev().map(|exponent| 1 << exponent) {
+        let labels: Value = (count..2 * count).map(|n| (format!("{n:063}"), "x".repeat(63))).collect();
+        let patch = json!({"metadata": {"labels": labels}}).to_string();
+        kubectl.run_with_input(&["patch", "pod", "a", "--type=merge", "--patch-file=/dev/stdin"], &patch)?;
+    }
+    let refusal = (0..9).find_map(|n| kubectl.ok(&["label", "pod", "a", &format!("l{n}=x")]).err());
+    ensure!(format!("{refusal:?}").contains("too large"), "the pod is not at the size limit: {refusal:?}");
+
+    kubectl.ok(&["taint", "node", "absent", "lost:NoExecute"])?;
+    let evicted =
+        wait_for_value(&kubectl, &["pods"], ".items[*].metadata.deletionGracePeriodSeconds", "30 30");
+    kubectl.ok(&["delete", "pods", "--all", "--force"])?;
+    kubectl.ok(&["delete", "node", "absent"])?;
+    evicted
 }

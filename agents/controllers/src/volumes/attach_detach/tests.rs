@@ -83,6 +83,7 @@ fn describe_plan_with(
         "status": {"phase": "Bound"},
     });
     let actions = plan(&View {
+        attaching_to: None,
         volume: &volume(mode),
         driver: Some(&typed(driver)),
         claim: Some(&typed(claim)),
