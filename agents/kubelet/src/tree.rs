@@ -42,7 +42,8 @@ enum Step {
 }
 
 /// Calls `visit` for everything below `root` and stops at the first error. The path is valid only during the
-/// call. Entries that disappear during the walk are ignored.
+/// call. Entries that disappear during the walk are ignored, and so are the contents of a directory for which `visit`
+/// fails with [`ErrorKind::NotFound`].
 pub(crate) fn walk(root: &Path, visit: impl FnMut(Visit, &Path) -> io::Result<()>) -> io::Result<()> {
     walk_within(root, PENDING_MAX, visit)
 }
@@ -61,12 +62,13 @@ fn walk_within(
             let found = if !file_type.is_dir() {
                 Visit::File
             } else if steps.len() < pending_max {
-                steps.push(Step::Enter(entry.file_name()));
                 Visit::Directory
             } else {
                 Visit::Skipped { depth }
             };
-            if_present(visit(found, &entry.path()))?;
+            if if_present(visit(found, &entry.path()))?.is_some() && found == Visit::Directory {
+                steps.push(Step::Enter(entry.file_name()));
+            }
         }
         // Move to the next directory that has not been listed.
         loop {

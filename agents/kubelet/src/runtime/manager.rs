@@ -80,6 +80,7 @@ impl RuntimeManager {
         RuntimeManager {
             volumes: Arc::new(VolumeManager::new(
                 &node.config.root_dir,
+                &node.machine.boot_id,
                 node.host.clone(),
                 node.client.clone(),
                 csi,

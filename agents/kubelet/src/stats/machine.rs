@@ -1,7 +1,9 @@
 //! Node-level CPU, memory, network and filesystem counters from `/proc`, cgroups and `statvfs`. Upstream gets
 //! these from cAdvisor.
 
+use std::collections::HashSet;
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -135,56 +137,33 @@ impl std::ops::AddAssign for DiskUsage {
     }
 }
 
-/// Returns the disk usage of a directory tree, skipping unreadable entries.
+/// Returns the disk usage of a directory tree, skipping unreadable entries. As in upstream's `fs.DiskUsage`, a file with
+/// several hard links counts once, and other file systems that are mounted in the tree do not count.
 pub(crate) fn disk_usage(dir: &Path) -> DiskUsage {
     let mut usage = DiskUsage::default();
+    let Ok(root) = fs::symlink_metadata(dir) else { return usage };
+    let mut linked = HashSet::new();
+    let mut walked = 0;
     // A walk that ends early still yields a lower bound.
     let _ = tree::walk(dir, |visit, path| {
-        if visit != Visit::Finished {
-            usage.inodes += 1;
-            usage.bytes += fs::symlink_metadata(path).map_or(0, |found| found.blocks() * 512);
+        if visit == Visit::Finished {
+            return Ok(());
         }
-        if usage.inodes < WALKED_MAX { Ok(()) } else { Err(std::io::Error::other("too many entries")) }
+        walked += 1;
+        if walked > WALKED_MAX {
+            return Err(io::Error::other("too many entries"));
+        }
+        let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
+        if found.is_dir() && found.dev() != root.dev() {
+            return Err(ErrorKind::NotFound.into());
+        }
+        if found.is_dir() || found.nlink() == 1 || linked.insert(found.ino()) {
+            usage += DiskUsage { bytes: found.blocks() * 512, inodes: 1 };
+        }
+        Ok(())
     });
     usage
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn proc_files_are_parsed() {
-        let stat = "cpu  100 1 50 900 7 2 3 4 0 0\ncpu0 1 1 1 1\nbtime 1700000000\n";
-        let meminfo = "MemTotal: 1000 kB\nMemFree: 100 kB\nMemAvailable: 400 kB\nAnonPages: 300 kB\n";
-        let usage = parse(stat, meminfo);
-        assert_eq!(usage.cpu_nanoseconds, 160 * NANOSECONDS_PER_TICK);
-        assert_eq!((usage.memory_capacity_bytes, usage.working_set_bytes), (1000 * 1024, 600 * 1024));
-        assert_eq!(usage.memory_available_bytes(), 400 * 1024);
-        let net = "Inter-| Receive\n face |bytes\n  lo: 1 0 0 0 0 0 0 0 1 0\neth0: 5 1 0 0 0 0 0 0 6 1 0\n";
-        assert_eq!(interfaces(net), [("eth0".to_owned(), 5, 6)]);
-    }
-
-    #[test]
-    fn disk_usage_includes_nested_files() -> std::io::Result<()> {
-        let dir = tempfile::tempdir()?;
-        fs::create_dir(dir.path().join("d"))?;
-        fs::write(dir.path().join("d/f"), vec![1; 100_000])?;
-        let used = disk_usage(dir.path());
-        assert!((100_000..200_000).contains(&used.bytes) && used.inodes == 2, "{used:?}");
-        Ok(())
-    }
-
-    #[test]
-    fn disk_usage_includes_files_beyond_the_longest_path() -> std::io::Result<()> {
-        let dir = tempfile::tempdir()?.keep();
-        let deepest = tree::tests::nest(&dir, 2100)?;
-        let before = disk_usage(&dir).bytes;
-        fs::write(tree::fd_path(&deepest).join("f"), vec![1; 100_000])?;
-        drop(deepest);
-        let after = disk_usage(&dir).bytes;
-        tree::remove_tree(&dir)?;
-        assert!(after >= before + 100_000, "{before} {after}");
-        Ok(())
-    }
-}
+mod tests;

@@ -11,6 +11,7 @@ use std::path::Path;
 use client::k8s_openapi::api::core::v1::Pod;
 use nix::fcntl::OFlag;
 
+use crate::pod::identity::uid;
 use crate::pod::spec::fs_group;
 use crate::tree::{self, Visit, fd_path};
 
@@ -25,6 +26,22 @@ pub(crate) async fn apply_for(pod: &Pod, dir: &Path) -> io::Result<()> {
         pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group_change_policy.as_deref());
     let (dir, only_on_mismatch) = (dir.to_owned(), policy == Some("OnRootMismatch"));
     tokio::task::spawn_blocking(move || apply(&dir, group, only_on_mismatch)).await?
+}
+
+/// Like [`apply_for`], for a local PersistentVolume. As upstream, this changes nothing while a pod uses the volume, including
+/// this one before a restart of the kubelet, because its containers may rely on other permissions.
+///
+/// `marker` is the path that records such a use, relative to each pod's directory in `pods_dir`.
+pub(crate) async fn apply_on_first_use(
+    pod: &Pod,
+    dir: &Path,
+    pods_dir: &Path,
+    marker: &Path,
+) -> io::Result<()> {
+    if !tree::paths_in(pods_dir).any(|pod_dir| pod_dir.join(marker).exists()) {
+        apply_for(pod, dir).await?;
+    }
+    fs::create_dir_all(pods_dir.join(uid(pod)).join(marker))
 }
 
 /// Recursively changes the group of `dir`. With `only_on_mismatch` (`OnRootMismatch`), does nothing if `dir`

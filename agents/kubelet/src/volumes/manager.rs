@@ -99,6 +99,7 @@ pub(crate) enum Meter {
 /// Sets up, refreshes and tears down volumes.
 pub(crate) struct VolumeManager {
     root_dir: PathBuf,
+    boot_id: String,
     host: Arc<dyn PodHost>,
     paths: HostPaths,
     tokens: TokenManager,
@@ -147,6 +148,7 @@ pub(crate) struct VolumeContext<'a> {
 impl VolumeManager {
     pub(crate) fn new(
         root_dir: &Path,
+        boot_id: &str,
         host: Arc<dyn PodHost>,
         client: Client,
         csi: Arc<CsiVolumes>,
@@ -155,6 +157,7 @@ impl VolumeManager {
         let tokens = TokenManager::new(client.clone(), token_key);
         VolumeManager {
             root_dir: root_dir.to_owned(),
+            boot_id: boot_id.to_owned(),
             paths: HostPaths::new(host.clone()),
             host,
             tokens,
@@ -386,7 +389,10 @@ impl VolumeManager {
                     local.mount(path.clone(), read_only).await.map_err(|error| failed(error.into()))?;
                 }
                 if (kind.is_dir() || kind.is_block_device()) && !read_only {
-                    let applied = fs_group::apply_for(pod, &path).await;
+                    // A use ends when the pod's `volumes` directory is removed, or when the host reboots.
+                    let marker = Path::new("volumes/xebec.io~in-use").join(&self.boot_id).join(&name);
+                    let applied =
+                        fs_group::apply_on_first_use(pod, &path, &self.root_dir.join("pods"), &marker).await;
                     applied.map_err(|source| failed(SetUpError::FsGroup { volume: name.clone(), source }))?;
                 }
                 (path, false)
@@ -899,9 +905,10 @@ mod tests {
                 client::event_queue::channel(client::Recorder::new(client.clone(), "kubelet", "node"));
             let csi = Arc::new(CsiVolumes::load(root.path(), "node", client.clone(), events));
             let token_key = tokio::sync::watch::channel(None).1;
-            let made = VolumeManager::new(root.path(), Arc::new(Linux), client.clone(), csi, token_key)
-                .set_up(&content)
-                .await;
+            let made =
+                VolumeManager::new(root.path(), "boot", Arc::new(Linux), client.clone(), csi, token_key)
+                    .set_up(&content)
+                    .await;
             assert!(made.is_err_and(|error| error.to_string().contains(expected)), "{expected}");
         }
         Ok(())

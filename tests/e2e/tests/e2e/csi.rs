@@ -1,7 +1,10 @@
 //! CSI volumes with the driver in `testdata/csi-driver`. The scenario plays the driver's attacher and resizer;
 //! `ecosystem::ingress_and_storage` runs upstream's sidecars.
 
+use std::process::Command;
+
 use anyhow::{Context, Result, ensure};
+use e2e::binary::run;
 use e2e::{Cluster, Kubectl, Scenario, eventually, host_state};
 use serde_json::{Value, json};
 
@@ -168,6 +171,7 @@ fn volume_lifecycle() -> Result<()> {
     fixture.attach("worker-1")?;
     fixture.run("block", "test -b /data")?;
     ensure!(fixture.request("inline", "publish")?["volume_context"]["a"] == "b");
+    check_data_outside_a_mount_is_kept(&fixture, "inline")?;
 
     // A claim is provisioned where the driver has published enough capacity.
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "tracked"},
@@ -194,6 +198,19 @@ fn volume_lifecycle() -> Result<()> {
     let restarts = get(&kubectl.within("kube-system"), &["pods", "-l", "app=csi-driver"], "..restartCount")?;
     ensure!(restarts == "0 0", "{restarts}");
     Ok(())
+}
+
+/// If a driver's mount is missing, the pod writes to the mount point, which must then not be removed with its contents.
+fn check_data_outside_a_mount_is_kept(fixture: &Fixture<'_>, pod: &str) -> Result<()> {
+    let uid = get(&fixture.kubectl, &["pod", pod], ".metadata.uid")?;
+    let pod_dir = fixture.cluster.worker_dir("worker-1").join("pods").join(uid);
+    let target = pod_dir.join("volumes/kubernetes.io~csi/data/mount");
+    run(Command::new("umount").arg("--lazy").arg(&target))?.ok()?;
+    std::fs::write(target.join("file"), "only copy")?;
+    fixture.kubectl.ok(&["delete", "pod", pod, "--wait=false"])?;
+    wait_for_event(&fixture.kubectl, "Pod", "FailedUnMount")?;
+    std::fs::remove_file(target.join("file")).context("the data is gone")?;
+    fixture.kubectl.ok(&["wait", "--for=delete", "pod", pod, "--timeout=120s"]).map(drop)
 }
 
 fn wait_for_message(kubectl: &Kubectl, pod: &str, expected: &str) -> Result<()> {

@@ -58,6 +58,7 @@ mod thin_link;
 mod undo;
 mod up_options;
 mod upgrade;
+mod volume_data;
 mod volume_stats;
 mod workloads;
 
@@ -134,6 +135,8 @@ fn main() -> ExitCode {
         Group::new(security::ACCEPTANCE_SCENARIOS).serial().only_if(is_acceptance()),
         Group::new(stress::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(fencing::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(controllers::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(volume_data::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         // These download and build other projects' programs, which takes too long for `make test`.
         Group::new(ecosystem::SCENARIOS).only_if(is_acceptance()),
         Group::new(cli::verbs::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

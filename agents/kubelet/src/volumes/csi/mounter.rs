@@ -343,6 +343,11 @@ impl CsiVolumes {
             target_path: driver.path(&target),
         };
         self.undo(&driver, "/csi.v1.Node/NodeUnpublishVolume", request, &target).await?;
+        // The pod's directory is removed next. If the driver's mount was missing, it holds the pod's only copy of the data.
+        let point = self.root_dir.join(&target);
+        let is_dir = point.symlink_metadata().is_ok_and(|found| found.is_dir());
+        let removed = if is_dir { fs::remove_dir(&point) } else { fs::remove_file(&point) };
+        if_present(removed).map_err(CsiError::io(point))?;
         if record.is_staged_by(&driver) {
             let node_dir = record.node_dir();
             // Removing this pod may be what frees a full disk. Only a restart before the unstaging needs the file.
