@@ -13,6 +13,8 @@ use serde_json::Value;
 use store::{MemberKind, StoreHandle};
 
 const TIMING: Timing = Timing::STANDARD;
+/// The size limit of a question, whose stamps are searched under the lock that all nodes need. A worker sends at most 3 KB.
+const QUESTION_BYTES_MAX: usize = 16 << 10;
 
 /// The handler of [`fencing::PATH`].
 pub(crate) struct FencingHandler {
@@ -45,6 +47,9 @@ impl FencingHandler {
     }
 
     fn answer(&self, node: Option<&str>, body: &[u8]) -> Result<Value, ApiError> {
+        if body.len() > QUESTION_BYTES_MAX {
+            return Err(ApiError::bad_request(format!("the request exceeds {QUESTION_BYTES_MAX} bytes")));
+        }
         let question: Question = serde_json::from_slice(body)
             .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))?;
         let status = self.store.status();

@@ -19,6 +19,9 @@ use crate::pod::spec::is_terminal;
 
 /// The number of pods that are confirmed at once, which gets through a full node in a few round trips.
 const READS_MAX: usize = 16;
+/// The number of pods that can be armed, which keeps their list in the Lease below the size limit of annotations. No node
+/// runs that many, but a tenant can bind more to it than the kubelet has had time to reject.
+const PODS_MAX: usize = 2048;
 
 impl Fence {
     /// Keeps the pods that have opted in under the enforcer. Never returns.
@@ -64,7 +67,7 @@ impl Fence {
             let mut state = self.state.lock();
             if let Some(entry) = state.entries.get_mut(runtime_uid(pod)) {
                 entry.is_wanted = opts_in || !knows_namespaces;
-            } else if opts_in {
+            } else if opts_in && state.entries.len() < PODS_MAX {
                 let permit = Permit::provisional(TIMING, env::boot_time());
                 state.entries.insert(runtime_uid(pod).to_owned(), Entry::new(permit));
                 state.ordered_at = None;

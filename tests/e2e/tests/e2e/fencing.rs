@@ -28,6 +28,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "fencing::reboot", run: reboot },
     Scenario { name: "fencing::restarts_stop_no_pod", run: restarts_stop_no_pod },
     Scenario { name: "fencing::late_label", run: late_label },
+    Scenario { name: "fencing::flood_of_pods", run: flood_of_pods },
     Scenario { name: "fencing::quorum_loss", run: quorum_loss },
     Scenario { name: "fencing::full_disks", run: full_disks },
     Scenario { name: "fencing::volume_moves", run: volume_moves },
@@ -291,6 +292,28 @@ fn restarts_stop_no_pod() -> Result<()> {
     fixture.expect_no_stop()?;
     ensure!(fixture.enforcer(&node)?.is_some(), "the enforcer was not replaced");
     Ok(())
+}
+
+/// Another tenant binds more fenced pods to the node than the annotation of a Lease could list.
+fn flood_of_pods() -> Result<()> {
+    let fixture = Fixture::new("1", "1")?;
+    let node = fixture.start_fenced_writer()?;
+    let tenant = create_namespace(&fixture.cluster.kubectl()?, "flood")?;
+    tenant.ok(&["label", "namespace", "flood", OPT_IN])?;
+    let spec = json!({"nodeName": node, "nodeSelector": {"fits": "nowhere"}});
+    std::thread::scope(|scope| {
+        let create = |batch: u32| {
+            let pods: Vec<String> =
+                (0..500).map(|n| pod(&format!("p-{batch}-{n}"), "none", &[], &spec)).collect();
+            tenant
+                .run_with_input(&["create", "--validate=false", "-f", "-"], &pods.join("\n"))?
+                .ok()
+                .map(drop)
+        };
+        let batches: Vec<_> = (0..20).map(|batch| scope.spawn(move || create(batch))).collect();
+        batches.into_iter().try_for_each(|batch| batch.join().expect("no panic"))
+    })?;
+    fixture.expect_no_stop()
 }
 
 /// A label counts from when the worker has seen it, and until the worker has seen it removed.
