@@ -37,7 +37,7 @@ pub enum NamespaceError {
         path: PathBuf,
     },
     /// A system call failed.
-    #[error("failed to {operation} network namespace {path:?} (requires root)")]
+    #[error("failed to {operation} network namespace {path:?}")]
     System {
         /// The attempted operation.
         operation: &'static str,

@@ -14,7 +14,7 @@ use cluster::files;
 use cluster::networking::API_PORT;
 use cluster::process::{current_executable, current_thread_runtime};
 use network::namespace::DEFAULT_DIR as NETNS_DIR;
-use network::{Links, nft};
+use network::{Links, Namespace, nft};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
@@ -182,6 +182,12 @@ async fn tear_down(cluster_dir: &ClusterDir, cluster: &Cluster, worker: &Worker)
     let namespace = Path::new(NETNS_DIR).join(cluster.netns(worker));
     if !namespace.exists() || !cluster_dir.worker(&worker.name).exists() {
         return Ok(());
+    }
+    let existing = Namespace::open(&namespace)?;
+    // The file has outlived its mount. The worker's containerd and mounts may remain, and the teardown needs a namespace.
+    if existing.run(|| ()).is_err() {
+        existing.delete()?;
+        Namespace::create(Path::new(NETNS_DIR), &cluster.netns(worker))?;
     }
     let log_path = cluster_dir.logs().join(format!("{}.log", worker.name));
     let log = fs::File::options().create(true).append(true).open(&log_path)?;

@@ -13,6 +13,8 @@ use std::{fs, io};
 
 use containerd_client::services::v1::containers_client::ContainersClient;
 use containerd_client::services::v1::leases_client::LeasesClient;
+use containerd_client::services::v1::sandbox::StoreListRequest;
+use containerd_client::services::v1::sandbox::store_client::StoreClient;
 use containerd_client::services::v1::snapshots::RemoveSnapshotRequest;
 use containerd_client::services::v1::snapshots::snapshots_client::SnapshotsClient;
 use containerd_client::services::v1::{
@@ -129,10 +131,21 @@ pub(super) async fn remove_orphaned_containers(cri: &RemoteRuntime, pid_file: &P
 }
 
 /// Lists containerd's records of sandboxes. Unlike the CRI, it includes those that are still being set up.
-pub(super) async fn sandbox_records(cri: &RemoteRuntime) -> Result<Vec<Container>, CriError> {
+async fn sandbox_records(cri: &RemoteRuntime) -> Result<Vec<Container>, CriError> {
     let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
     let filters = vec!["labels.\"io.cri-containerd.kind\"==sandbox".to_owned()];
     Ok(containers.list(namespaced(ListContainersRequest { filters })).await?.into_inner().containers)
+}
+
+/// Returns whether containerd has a sandbox, or is setting one up.
+pub(super) async fn has_sandboxes(cri: &RemoteRuntime) -> Result<bool, CriError> {
+    // containerd 2 creates the container record only after the network, but lists the sandbox in this store before that.
+    let mut store = StoreClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
+    let is_stored = match store.list(namespaced(StoreListRequest::default())).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => false,
+        listed => !listed?.into_inner().list.is_empty(),
+    };
+    Ok(is_stored || !sandbox_records(cri).await?.is_empty())
 }
 
 /// Removes network namespaces that a previous containerd created and that no sandbox references. containerd

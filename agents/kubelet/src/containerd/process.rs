@@ -72,7 +72,7 @@ pub(super) struct Process {
     managed: ManagedContainerd,
     config_path: PathBuf,
     log_path: PathBuf,
-    pid_path: PathBuf,
+    pub(super) pid_path: PathBuf,
     /// A link to the configuration file of a process that was left running on purpose. It identifies the process even
     /// if the worker's directory has been moved since.
     left_path: PathBuf,

@@ -65,7 +65,7 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
     let mut child = process.adopt_or_start().await?;
     match process.wait_until_ready(&child).await {
         Ok(cri) => {
-            if let Err(error) = drain(&cri).await {
+            if let Err(error) = drain(&cri, &process.pid_path).await {
                 tracing::warn!(%error, "failed to remove sandboxes; killing their processes");
             }
         }
@@ -78,12 +78,20 @@ async fn stop_everything(config: &KubeletConfig, managed: &ManagedContainerd) ->
 }
 
 /// Removes all sandboxes, and waits until containerd has undone the setup of those that the worker was starting.
-async fn drain(cri: &RemoteRuntime) -> Result<(), CriError> {
+async fn drain(cri: &RemoteRuntime, pid_file: &Path) -> Result<(), CriError> {
+    // The records that a killed containerd has left would never go away by themselves.
+    if let Err(error) = orphans::remove_orphaned_containers(cri, pid_file).await {
+        tracing::warn!(%error, "failed to remove orphaned containers");
+    }
     let started = Instant::now();
     loop {
         // A removal fails while one of the sandbox's containers is starting, so it is tried again too.
         let removed = remove_sandboxes(cri).await;
-        if orphans::sandbox_records(cri).await?.is_empty() || started.elapsed() > STOP_TIMEOUT {
+        if matches!(orphans::has_sandboxes(cri).await, Ok(false)) {
+            return removed;
+        }
+        if started.elapsed() > STOP_TIMEOUT {
+            tracing::warn!("containerd still has sandboxes; their files may remain in /var/lib/cni");
             return removed;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

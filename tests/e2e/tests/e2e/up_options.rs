@@ -53,6 +53,12 @@ fn custom_cidrs_and_domain() -> Result<()> {
     let stopped: Value = serde_json::from_str(&xebec(&["down", "--dir", &path, "-o", "json"])?.ok()?)?;
     ensure!(stopped["state"] == "stopped", "{stopped}");
     assert_taken_number_is_left_alone(&cluster)?;
+    // The file of a network namespace can outlive its mount.
+    let namespace = Path::new(network::namespace::DEFAULT_DIR).join(cluster.netns("worker-1")?);
+    fs::create_dir_all(network::namespace::DEFAULT_DIR)?;
+    fs::write(&namespace, "")?;
+    cluster.stop()?;
+    ensure!(!namespace.exists(), "{} remains", namespace.display());
     let mut up = Command::new(binary()?);
     up.args(["up", "--dir", &path, "--detach", "-o", "json"]);
     let resumed = Output::from(up.env("XEBEC_AUDIT_LOG", "true").env("XEBEC_TLS_SAN", "a").output()?);
