@@ -218,6 +218,8 @@ pub enum Action {
     Jump(ChainName),
     /// Continues in a chain without returning.
     Goto(ChainName),
+    /// Continues after the last [`Action::Jump`].
+    Return,
     /// Ends the evaluation of the base chain. Other base chains still apply.
     Accept,
     /// Drops the packet.

@@ -220,10 +220,14 @@ impl ServicePortPlan<'_> {
         let firewall_chain: ChainName = format!("firewall/{}", self.name).into();
         let ranges = self.source_ranges();
         if !ranges.is_empty() && external.iter().any(|(_, origin)| *origin == Origin::LoadBalancer) {
-            let mut rules: Vec<Rule> =
-                ranges.iter().map(|range| go(vec![Match::Source(*range)], &outside_chain)).collect();
-            rules.push(Rule { matches: Vec::new(), action: Action::Drop });
-            fragment.chain(&firewall_chain, rules);
+            // If each range led to the endpoints, a walk over the chains would visit all of them once for each range.
+            let ranges_chain: ChainName = format!("ranges/{}", self.name).into();
+            let admit =
+                |range: &Subnet| Rule { matches: vec![Match::Source(*range)], action: Action::Return };
+            let drop_others = Rule { matches: Vec::new(), action: Action::Drop };
+            fragment.chain(&ranges_chain, ranges.iter().map(admit).chain([drop_others]).collect());
+            let check = Rule { matches: Vec::new(), action: Action::Jump(ranges_chain) };
+            fragment.chain(&firewall_chain, vec![check, go(Vec::new(), &outside_chain)]);
         }
         for (frontend, origin) in external {
             let is_filtered = origin == Origin::LoadBalancer && !ranges.is_empty();

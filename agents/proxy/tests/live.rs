@@ -156,6 +156,13 @@ async fn services_reach_their_endpoints_from_everywhere() -> Outcome {
     cluster.expect("a", vip, &format!("b {A}")).await?;
     cluster.expect("a", vip, &format!("c {A}")).await?;
 
+    // A load balancer's address admits only the clients in its source ranges.
+    let mut balanced = service(json!({ "loadBalancerSourceRanges": ["203.0.113.0/24", format!("{A}/32")] }));
+    balanced["status"] = json!({ "loadBalancer": { "ingress": [{ "ip": "192.0.2.7" }] } });
+    api.put(SERVICES, balanced);
+    cluster.expect("a", ([192, 0, 2, 7], 80).into(), &format!("c {NODE_1}")).await?;
+    cluster.expect_dropped("b", ([192, 0, 2, 7], 80).into()).await?;
+
     // Session affinity pins a client to one endpoint.
     api.put(SERVICES, service(json!({ "sessionAffinity": "ClientIP" })));
     let mut set = String::new();

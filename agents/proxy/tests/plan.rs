@@ -190,9 +190,20 @@ fn external_addresses_are_served_like_the_cluster_ip() {
     check(&rules, at(Ipv4Addr::new(198, 51, 100, 1), 80), &["10.244.1.2:8080"]);
     check(&rules, at(balanced, 80), &["10.244.1.2:8080"]);
     check(&rules, at(Ipv4Addr::new(192, 0, 2, 8), 80), &[]);
-    let firewall = &rules.chains["firewall/d/web/tcp/80"].rules;
-    assert!(matches!(firewall[0].matches[..], [Match::Source(_)]));
-    assert_eq!(firewall.last().map(|rule| &rule.action), Some(&Action::Drop));
+    let ranges = &rules.chains["ranges/d/web/tcp/80"].rules;
+    assert!(matches!(ranges[0].matches[..], [Match::Source(_)]));
+    assert_eq!(ranges.last().map(|rule| &rule.action), Some(&Action::Drop));
+}
+
+/// The kernel validates every path through the chains, and the proxy follows them to find stale UDP flows.
+#[test]
+fn source_ranges_add_no_paths_to_the_endpoints() {
+    let mut object = service(json!({ "loadBalancerSourceRanges": vec!["203.0.113.0/24"; 1000] }));
+    object["status"] = json!({ "loadBalancer": { "ingress": [{ "ip": "192.0.2.7" }] } });
+    let rules = ruleset(object, &[("10.244.1.2", "n1", json!({}))]);
+    let mut paths = Vec::new();
+    follow(&rules, "firewall/d/web/tcp/80", &mut paths);
+    assert_eq!(paths.len(), 1);
 }
 
 #[test]

@@ -11,6 +11,8 @@ use crate::service_rules::cluster_ip;
 
 /// The number of ports of a headless Service that get SRV records, of which there is one for each endpoint.
 const HEADLESS_PORTS_MAX: usize = 256;
+/// The number of SRV records of a headless Service, which would otherwise be the product of its ports and its endpoints.
+pub(super) const SRV_RECORDS_MAX: usize = 16_384;
 
 /// The target of an SRV record: an endpoint hostname, or `None` for the Service itself, and a port.
 pub(super) type PortTarget = (Option<String>, u16);
@@ -60,8 +62,7 @@ pub(crate) fn service_records(service: &Service, slices: &[&EndpointSlice]) -> S
         }
         None => {
             let mut all: Vec<Ipv4Addr> = records.hosts.values().flatten().copied().collect();
-            all.sort();
-            all.dedup();
+            deduplicate(&mut all);
             records.own = Own::Addresses(all);
         }
     }
@@ -79,6 +80,7 @@ fn add_service_ports(records: &mut ServiceRecords, spec: &ServiceSpec) {
 }
 
 fn add_endpoints(records: &mut ServiceRecords, slices: &[&EndpointSlice], with_ports: bool) {
+    let mut srv_records_left = if with_ports { SRV_RECORDS_MAX } else { 0 };
     for slice in slices.iter().filter(|slice| slice.address_type == "IPv4") {
         for endpoint in slice.endpoints.iter().flatten() {
             let ready = endpoint.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true);
@@ -88,22 +90,27 @@ fn add_endpoints(records: &mut ServiceRecords, slices: &[&EndpointSlice], with_p
                     Some(name) if !name.is_empty() => name.to_lowercase(),
                     _ => address.to_string().replace('.', "-"),
                 };
-                let known = records.hosts.entry(host.clone()).or_default();
-                if !known.contains(&address) {
-                    known.push(address);
-                    records.reverse.push((address, Some(host.clone())));
-                }
-                for port in slice.ports.iter().filter(|_| with_ports).flatten().take(HEADLESS_PORTS_MAX) {
+                records.hosts.entry(host.clone()).or_default().push(address);
+                records.reverse.push((address, Some(host.clone())));
+                for port in slice.ports.iter().flatten().take(HEADLESS_PORTS_MAX.min(srv_records_left)) {
+                    srv_records_left -= 1;
                     if let Some(number) = port.port.and_then(|port| u16::try_from(port).ok()) {
                         let name = port.name.as_deref().unwrap_or_default();
                         let protocol = port.protocol.as_deref().unwrap_or("TCP").to_lowercase();
                         let targets = records.ports.entry((name.to_lowercase(), protocol)).or_default();
-                        if !targets.contains(&(Some(host.clone()), number)) {
-                            targets.push((Some(host.clone()), number));
-                        }
+                        targets.push((Some(host.clone()), number));
                     }
                 }
             }
         }
     }
+    // An endpoint can be in several slices.
+    records.hosts.values_mut().for_each(deduplicate);
+    records.ports.values_mut().for_each(deduplicate);
+    deduplicate(&mut records.reverse);
+}
+
+fn deduplicate<T: Ord>(items: &mut Vec<T>) {
+    items.sort_unstable();
+    items.dedup();
 }

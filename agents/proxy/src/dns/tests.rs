@@ -15,9 +15,9 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::sync::CancellationToken;
 
 use super::forward::{Forwarder, Origin, Transport, upstreams};
-use super::records::service_records;
+use super::records::{SRV_RECORDS_MAX, service_records};
 use super::server::{Dns, TCP_CONNECTIONS_MAX};
-use super::zone::{Lookup, Zone};
+use super::zone::{Lookup, RECORDS_MAX, Zone};
 
 fn zone() -> Zone {
     let domain = Name::from_ascii("cluster.local.").expect("a name");
@@ -331,4 +331,33 @@ fn name_server_may_have_a_comment_or_a_link() {
     let found = super::nameservers("nameserver 192.0.2.1 # router\nnameserver fe80::1%lo\n");
     let found: Vec<String> = found.iter().map(ToString::to_string).collect();
     assert_eq!(found, ["192.0.2.1:53", "[fe80::1%1]:53"]);
+}
+
+/// Returns the number of SRV records of a headless Service, and the sizes of the sections of an SRV lookup of its name.
+fn headless_record_counts(endpoints: u32, ports: u16) -> [usize; 3] {
+    let service = serde_json::from_value(json!({ "spec": { "clusterIP": "None" } })).expect("a Service");
+    let endpoint = |number: u32| json!({ "addresses": [Ipv4Addr::from(0x0a00_0001 + number)] });
+    let port = |number: u16| json!({ "name": format!("p{number}"), "port": number });
+    let slice: EndpointSlice = serde_json::from_value(json!({
+        "addressType": "IPv4",
+        "endpoints": Value::from_iter((0..endpoints).map(endpoint)),
+        "ports": Value::from_iter((1..=ports).map(port)),
+    }))
+    .expect("an EndpointSlice");
+    // Each endpoint is listed twice, as while it moves between slices.
+    let records = service_records(&service, &[&slice, &slice]);
+    let stored = records.ports.values().map(Vec::len).sum();
+    let mut zone = zone();
+    zone.set(&ObjectKey::new("default", "wide"), Some(records));
+    let name = Name::from_ascii("wide.default.svc.cluster.local.").expect("a name");
+    let Lookup::Records(answers, additionals) = zone.look_up(&name, RecordType::SRV) else {
+        panic!("no records")
+    };
+    [stored, answers.len(), additionals.len()]
+}
+
+#[test]
+fn srv_records_are_bounded_but_complete_for_a_large_application() {
+    assert_eq!(headless_record_counts(1000, 4), [4000, 4000, 1000]);
+    assert_eq!(headless_record_counts(1000, 256), [SRV_RECORDS_MAX, RECORDS_MAX, SRV_RECORDS_MAX / 256]);
 }

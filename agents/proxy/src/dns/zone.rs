@@ -14,6 +14,8 @@ use super::records::{Own, PortTarget, ServiceRecords};
 const TTL: u32 = 5;
 const SRV_PRIORITY: u16 = 0;
 const SRV_WEIGHT_TOTAL: u16 = 100;
+/// The limit on the records of each section, which is more than a DNS message of 64 KiB can hold.
+pub(super) const RECORDS_MAX: usize = 4096;
 
 /// All records of the cluster domain, updated one Service at a time.
 pub(crate) struct Zone {
@@ -191,7 +193,8 @@ impl Zone {
         match kind {
             _ if all.is_empty() => Lookup::Missing,
             RecordType::A | RecordType::ANY => {
-                let records = all.iter().map(|address| record(qname, RData::A(A(*address))));
+                let records =
+                    all.iter().take(RECORDS_MAX).map(|address| record(qname, RData::A(A(*address))));
                 Lookup::Records(records.collect(), Vec::new())
             }
             _ => Lookup::Empty,
@@ -205,14 +208,15 @@ impl Zone {
         records: &ServiceRecords,
         wanted: impl Fn(&(String, String)) -> bool,
     ) -> Lookup {
-        let targets: Vec<&PortTarget> =
-            records.ports.iter().filter(|(at, _)| wanted(at)).flat_map(|(_, targets)| targets).collect();
+        let targets = records.ports.iter().filter(|(at, _)| wanted(at)).flat_map(|(_, targets)| targets);
+        let targets: Vec<&PortTarget> = targets.take(RECORDS_MAX).collect();
         if targets.is_empty() {
             return Lookup::Empty;
         }
         let share = SRV_WEIGHT_TOTAL / u16::try_from(targets.len()).unwrap_or(u16::MAX);
         let mut answers = Vec::new();
         let mut additionals: Vec<Record> = Vec::new();
+        let mut resolved = BTreeSet::new();
         for (host, port) in targets {
             let target = self.name_of(key, host.as_deref());
             let addresses = match (host, &records.own) {
@@ -220,11 +224,9 @@ impl Zone {
                 (None, Own::Addresses(all)) => all,
                 (None, Own::Alias(_)) => &[],
             };
-            for address in addresses {
-                let fresh = record(&target, RData::A(A(*address)));
-                if !additionals.contains(&fresh) {
-                    additionals.push(fresh);
-                }
+            if resolved.insert(host) {
+                let addresses = addresses.iter().take(RECORDS_MAX - additionals.len());
+                additionals.extend(addresses.map(|address| record(&target, RData::A(A(*address)))));
             }
             answers.push(record(qname, RData::SRV(SRV::new(SRV_PRIORITY, share.max(1), *port, target))));
         }
@@ -242,6 +244,7 @@ impl Zone {
         }
         let answers = names
             .iter()
+            .take(RECORDS_MAX)
             .map(|(key, host)| record(qname, RData::PTR(PTR(self.name_of(key, host.as_deref())))));
         Lookup::Records(answers.collect(), Vec::new())
     }

@@ -156,6 +156,7 @@ fn write_action(action: &Action, random_map: u32, to: &mut Message<'_>) {
     match action {
         Action::Jump(chain) => verdict(libc::NFT_JUMP, Some(chain), to),
         Action::Goto(chain) => verdict(libc::NFT_GOTO, Some(chain), to),
+        Action::Return => verdict(libc::NFT_RETURN, None, to),
         Action::Accept => verdict(libc::NF_ACCEPT, None, to),
         Action::Drop => verdict(libc::NF_DROP, None, to),
         Action::Reject => to.add_expr(&Raw {

@@ -13,6 +13,10 @@ use serde::Deserialize;
 use crate::config::DNS_PORT;
 use crate::ruleset::{ChainName, Change, Frontend, Member, Protocol};
 
+/// The ports of one name that a pod contributes to a set. Each of its containers can use the name, and the set of an egress
+/// rule covers the pods of all namespaces, so a few hundred pods could otherwise exceed another namespace's limit.
+const PORTS_PER_NAME_MAX: usize = 4;
+
 pub(super) type Labels = BTreeMap<String, String>;
 
 /// What a node may know of any pod: the `podpeers` resource of the API server.
@@ -91,7 +95,7 @@ impl Selection {
         let is_wanted = |port: &&NamedPort| {
             port.name == *name && Protocol::parse(port.protocol.as_deref()) == Some(*protocol)
         };
-        let ports = pod.ports.iter().filter(is_wanted);
+        let ports = pod.ports.iter().filter(is_wanted).take(PORTS_PER_NAME_MAX);
         ports.map(|port| Member::Port(Frontend { address, protocol: *protocol, port: port.port })).collect()
     }
 }

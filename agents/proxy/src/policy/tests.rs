@@ -97,6 +97,26 @@ fn a_namespace_beyond_a_limit_is_isolated_and_affects_no_other() {
 }
 
 #[test]
+fn ports_of_one_name_in_another_namespace_do_not_exceed_the_limit() {
+    let mut state = state();
+    let mut update = policies("victim", 2, &[]);
+    let spec =
+        json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"ports": [{"port": "dns"}]}]});
+    let policy = parse(json!({"metadata": {"name": "p"}, "spec": spec}));
+    update.inputs.get_mut("victim").expect("the namespace has inputs").policies.push(policy);
+    update.namespace_labels.push(("attacker".to_owned(), Some(Default::default())));
+    state.update(update);
+    let ports: Value = (1..=256).map(|port| json!({"name": "dns", "port": port})).collect();
+    let peer = |number: u32| {
+        let pod = parse(json!({"metadata": {}, "ip": Ipv4Addr::from(0x0af4_0100 + number), "ports": ports}));
+        (ObjectKey::new("attacker", number.to_string()), Some(pod))
+    };
+    let changes = state.update(Update { peers: (0..800).map(peer).collect(), ..Update::default() });
+    assert_eq!(state.take_exceeded(), []);
+    assert!(matches!(&changes[..], [Change::AddMembers(_, added)] if added.len() == 3200));
+}
+
+#[test]
 fn exceptions_are_cut_out_of_an_ip_block() {
     let check = |cidr: &str, except: &[&str], expected: &[&str]| {
         let rule = json!({"from": [{"ipBlock": {"cidr": cidr, "except": except}}]});
