@@ -156,6 +156,9 @@ pub struct SnapshotConfig {
     pub log_bytes: u64,
     /// Number of entries, or of writes within them, that triggers a snapshot; raised to one per
     /// [`SnapshotConfig::BYTES_PER_ENTRY`] of the last snapshot if that is more.
+    pub log_writes: u64,
+    /// Number of entries that triggers a snapshot however few writes they hold; raised in the same way. Replaying an entry
+    /// costs as much as several writes, and under light load every write has an entry of its own.
     pub log_entries: u64,
     /// Number of entries kept in the log after a snapshot, so that slightly lagging followers can catch up.
     pub entries_kept: u64,
@@ -169,11 +172,14 @@ impl SnapshotConfig {
     /// Cost model: writing this many snapshot bytes costs about as much as replaying one entry.
     pub const BYTES_PER_ENTRY: u64 = 1024;
 
-    /// Returns whether a snapshot is due after the log grew by `bytes` and `entries`. The thresholds scale
-    /// with the `size` of the last snapshot, so that a large store does not spend most of its I/O on
+    /// Returns whether a snapshot is due after the log grew by `bytes`, `entries` and `writes`. The thresholds
+    /// scale with the `size` of the last snapshot, so that a large store does not spend most of its I/O on
     /// snapshots.
-    pub(crate) fn is_due(&self, bytes: u64, entries: u64, size: u64) -> bool {
-        bytes > self.log_bytes.max(size) || entries > self.log_entries.max(size / Self::BYTES_PER_ENTRY)
+    pub(crate) fn is_due(&self, bytes: u64, entries: u64, writes: u64, size: u64) -> bool {
+        let least = size / Self::BYTES_PER_ENTRY;
+        bytes > self.log_bytes.max(size)
+            || entries > self.log_entries.max(least)
+            || entries.max(writes) > self.log_writes.max(least)
     }
 
     /// Returns whether an early snapshot of `stored` bytes would replace a much larger log of `bytes`. This
@@ -187,7 +193,8 @@ impl Default for SnapshotConfig {
     fn default() -> SnapshotConfig {
         SnapshotConfig {
             log_bytes: 256 << 20,
-            log_entries: 1_000_000,
+            log_writes: 1_000_000,
+            log_entries: 100_000,
             entries_kept: 5_000,
             frame_bytes: 64 << 10,
             chunk_bytes: 512 << 10,
@@ -228,11 +235,12 @@ mod tests {
 
     #[test]
     fn snapshot_thresholds_scale_with_store_size() {
-        let config = SnapshotConfig { log_bytes: 1000, log_entries: 10, ..SnapshotConfig::default() };
-        assert!(!config.is_due(1000, 10, 0));
-        assert!(config.is_due(1001, 0, 0) && config.is_due(0, 11, 0));
+        let config =
+            SnapshotConfig { log_bytes: 1000, log_writes: 10, log_entries: 5, ..SnapshotConfig::default() };
+        assert!(!config.is_due(1000, 5, 10, 0));
+        assert!(config.is_due(1001, 0, 0, 0) && config.is_due(0, 6, 0, 0) && config.is_due(0, 0, 11, 0));
         let large = 64 * SnapshotConfig::BYTES_PER_ENTRY;
-        assert!(!config.is_due(large, 64, large));
-        assert!(config.is_due(large + 1, 0, large) && config.is_due(0, 65, large));
+        assert!(!config.is_due(large, 64, 64, large));
+        assert!(config.is_due(large + 1, 0, 0, large) && config.is_due(0, 65, 0, large));
     }
 }

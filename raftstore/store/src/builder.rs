@@ -373,6 +373,7 @@ impl Builder {
             config.archive.backlog_bytes = bytes;
         }
         if let Some(count) = self.snapshot_count {
+            config.snapshots.log_writes = count;
             config.snapshots.log_entries = count;
             config.snapshots.entries_kept = config.snapshots.entries_kept.min(count);
         }

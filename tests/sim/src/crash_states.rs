@@ -185,7 +185,7 @@ async fn start(world: &World) -> Result<StoreHandle> {
     let config = ReplicaConfig::new("simulated", world.member(MEMBER), vec![world.member(MEMBER)]);
     let config = ReplicaConfig {
         log: LogConfig { segment_bytes: SEGMENT_BYTES, first_segment_bytes: SEGMENT_BYTES, ..config.log },
-        snapshots: SnapshotConfig { log_entries: 0, entries_kept: 0, ..config.snapshots },
+        snapshots: SnapshotConfig { log_writes: 0, entries_kept: 0, ..config.snapshots },
         retention: None,
         ..config
     };

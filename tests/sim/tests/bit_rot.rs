@@ -79,7 +79,7 @@ fn check(snapshots: SnapshotConfig, extension: &'static str, choose: Choice) {
 #[test]
 fn corrupt_snapshot_is_rewritten() {
     // Keep no log entries, so that a restart depends on the snapshot.
-    let snapshots = SnapshotConfig { log_entries: 50, entries_kept: 0, ..SnapshotConfig::default() };
+    let snapshots = SnapshotConfig { log_writes: 50, entries_kept: 0, ..SnapshotConfig::default() };
     check(snapshots, "snapshot", <[PathBuf]>::last);
 }
 

@@ -30,15 +30,14 @@ pub(crate) async fn snapshot_if_due<E: Env>(leadership: &Leadership<E>, last: &m
     let requested = state.storage.snapshot_requested.swap(false, Ordering::Relaxed);
     let applied = state.storage.progress.applied();
     let entries = applied.0.saturating_sub(index.0);
-    // Replay time depends on the number of writes, and one entry can hold many.
-    let writes = entries.max(proposals - last.proposals);
+    let writes = proposals - last.proposals;
     let (config, stored) = (&state.config.snapshots, state.storage.reader.stored_bytes());
     // A snapshot would purge the entries that a follower needs after the previous one, and it would start over. The
     // log may grow to twice its usual size for that follower.
     let is_due = if has_follower_catching_up(leadership) {
-        config.is_due(growth / 2, 0, size)
+        config.is_due(growth / 2, 0, 0, size)
     } else {
-        config.is_due(growth, writes, size)
+        config.is_due(growth, entries, writes, size)
     };
     if !requested && !is_due && !config.is_worthwhile(growth, stored) {
         return;

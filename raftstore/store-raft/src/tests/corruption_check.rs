@@ -48,7 +48,7 @@ async fn diverged_member_is_quarantined() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_leader_does_not_pass_its_state_on_in_a_snapshot() {
-    let snapshots = SnapshotConfig { log_entries: 100, entries_kept: 0, ..SnapshotConfig::default() };
+    let snapshots = SnapshotConfig { log_writes: 100, entries_kept: 0, ..SnapshotConfig::default() };
     let mut cluster = Cluster::start_with(3, snapshots).await;
     let lagging = cluster.follower().await;
     cluster.kill(lagging).await;

@@ -217,9 +217,6 @@ async fn member_contradicted_by_entries_stops_and_keeps_its_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_contradicted_by_a_snapshot_stops_and_keeps_its_data() {
-    check_contradicted(
-        SnapshotConfig { log_entries: 50, entries_kept: 0, ..SnapshotConfig::default() },
-        true,
-    )
-    .await;
+    check_contradicted(SnapshotConfig { log_writes: 50, entries_kept: 0, ..SnapshotConfig::default() }, true)
+        .await;
 }

@@ -12,7 +12,7 @@ use crate::replica::Replica;
 
 fn small_snapshots() -> SnapshotConfig {
     SnapshotConfig {
-        log_entries: 100,
+        log_writes: 100,
         entries_kept: 10,
         chunk_bytes: 1000,
         frame_bytes: 500,

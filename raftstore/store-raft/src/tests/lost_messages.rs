@@ -79,7 +79,7 @@ async fn retried_write_that_filled_the_quota_is_not_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_transfer_resumes_after_lost_chunks() {
     let snapshots =
-        SnapshotConfig { log_entries: 10, entries_kept: 0, chunk_bytes: 4096, ..SnapshotConfig::default() };
+        SnapshotConfig { log_writes: 10, entries_kept: 0, chunk_bytes: 4096, ..SnapshotConfig::default() };
     let mut cluster = Cluster::start_with(3, snapshots).await;
     cluster.converge().await;
     let lagging = cluster.follower().await;
