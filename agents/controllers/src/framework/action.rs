@@ -180,9 +180,10 @@ pub enum Action {
     /// Runs independent actions concurrently with slow start: one first, then twice as many in each step,
     /// stopping after a failure.
     Batch(Vec<Action>),
-    /// Runs one list of actions for each of several objects, which may belong to different tenants. A failure ends
-    /// only its own list, and becomes the failure of this action once the other lists have run. An update that would
-    /// exceed the size limit of its object is skipped instead, because no retry could succeed.
+    /// Runs one list of actions for each of several objects, which may belong to different tenants. The lists run
+    /// concurrently, in batches. A failure ends only its own list, and becomes the failure of this action once the other
+    /// lists have run or a few seconds have passed. An update that would exceed the size limit of its object is skipped
+    /// instead, because no retry could succeed.
     PerObject(Vec<Vec<Action>>),
     /// Records a core/v1 Event.
     Event {

@@ -3,18 +3,24 @@
 mod namespace_content;
 mod object_count;
 
+use std::time::Duration;
+
 use client::Recorder;
 use client::kube::Client;
 use futures::future::join_all;
 use http::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::action::{Action, ActionError, ActionResult, Response, Target};
 use super::request::{self, JSON, RequestError};
 
 /// The maximum number of concurrent requests in a batch.
 const BATCH_SIZE_MAX: usize = 32;
+/// The time after which an [`Action::PerObject`] with a failure starts no further batch. Behind a webhook that times out, it
+/// would otherwise occupy a worker for minutes, and still evict pods after their node's taint has been removed.
+const FAILED_PLAN_AGE_MAX: Duration = Duration::from_secs(5);
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
 /// A callback for the result of each action. An action that it returns is executed immediately afterwards.
@@ -28,6 +34,8 @@ pub struct Executor<'a> {
     pub recorder: &'a Recorder,
     /// The timestamp for events.
     pub now: Timestamp,
+    /// The number of consecutive syncs of this key that have failed.
+    pub failures: u32,
     /// The callback for results.
     pub on_result: OnResult<'a>,
 }
@@ -46,28 +54,38 @@ impl Executor<'_> {
     }
 
     async fn execute_per_object(&self, lists: &[Vec<Action>]) -> Result<(), ActionError> {
+        let started = Instant::now();
+        let batches = lists.chunks(BATCH_SIZE_MAX);
+        let count = batches.len();
         let mut outcome = Ok(());
-        for list in lists {
-            for action in list {
-                match self.execute_one(action).await {
-                    Ok(()) => {}
-                    // These concern the server, so the other objects would fail too.
-                    Err(error @ (ActionError::Fenced | ActionError::Failed { code: 0 | 503 | 504, .. })) => {
-                        return Err(error);
-                    }
-                    Err(error @ ActionError::Failed { code: 413, .. })
-                        if !matches!(action, Action::Delete { .. }) =>
-                    {
-                        tracing::warn!(%error, "skipping an update; make the object smaller, or delete it");
-                    }
-                    Err(error) => {
-                        outcome = outcome.and(Err(error));
-                        break;
-                    }
+        // Each retry starts one batch later, so that objects whose writes time out do not always come first.
+        for batch in batches.cycle().skip(self.failures as usize % count.max(1)).take(count) {
+            for result in join_all(batch.iter().map(|list| self.execute_for_object(list))).await {
+                // These concern the server, so the other objects would fail too.
+                if let Err(ActionError::Fenced | ActionError::Failed { code: 0 | 503 | 504, .. }) = result {
+                    return result;
                 }
+                outcome = outcome.and(result);
+            }
+            if outcome.is_err() && started.elapsed() > FAILED_PLAN_AGE_MAX {
+                break;
             }
         }
         outcome
+    }
+
+    async fn execute_for_object(&self, actions: &[Action]) -> Result<(), ActionError> {
+        for action in actions {
+            match self.execute_one(action).await {
+                Err(error @ ActionError::Failed { code: 413, .. })
+                    if !matches!(action, Action::Delete { .. }) =>
+                {
+                    tracing::warn!(%error, "skipping an update; make the object smaller, or delete it");
+                }
+                result => result?,
+            }
+        }
+        Ok(())
     }
 
     async fn slow_start_batch(&self, mut actions: &[Action]) -> Result<(), ActionError> {

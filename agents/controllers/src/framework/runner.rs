@@ -127,8 +127,9 @@ impl Term {
             }
             self.runnable.controller.on_result(key, action, result)
         };
+        let failures = self.queue.failures(key);
         let executor =
-            Executor { client: &self.client, recorder: &self.recorder, now, on_result: &on_result };
+            Executor { client: &self.client, recorder: &self.recorder, now, failures, on_result: &on_result };
         let outcome = executor.execute(&plan.actions).await;
         match &outcome {
             Ok(()) => self.queue.forget(key),

@@ -15,6 +15,9 @@ use http_body_util::StreamBody;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
+/// The default `timeoutSeconds` of an admission webhook.
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+
 type Frames = BoxStream<'static, Result<Frame<Bytes>, Infallible>>;
 
 /// A resource as (group, kind). Its version is `v1` and its plural is the lower-case kind plus `s`.
@@ -32,6 +35,8 @@ pub(super) struct State {
     pub(super) lagging: BTreeSet<Kind>,
     /// The names of the objects that cannot be updated or patched, each with the status code of that failure.
     pub(super) rejected: BTreeMap<&'static str, u16>,
+    /// The objects whose names start with this cannot be deleted, as behind a webhook that does not answer.
+    pub(super) webhook_hangs_for: Option<&'static str>,
     /// Whether creations respond with 504 although they take effect.
     pub(super) creations_time_out: bool,
     revision: u64,
@@ -258,7 +263,15 @@ impl FakeApiServer {
                 self.watch(target, query["resourceVersion"].parse().expect("valid resourceVersion")),
             );
         }
-        reply(self.state().handle(&head.method, &target, rest.get(1).copied(), body))
+        let name = rest.get(1).copied();
+        let prefix = self.state().webhook_hangs_for;
+        if head.method == Method::DELETE
+            && name.zip(prefix).is_some_and(|(name, prefix)| name.starts_with(prefix))
+        {
+            tokio::time::sleep(WEBHOOK_TIMEOUT).await;
+            return reply(failure(500, "InternalError"));
+        }
+        reply(self.state().handle(&head.method, &target, name, body))
     }
 
     /// Streams a collection's events after revision `from`. Events of other collections become bookmarks.

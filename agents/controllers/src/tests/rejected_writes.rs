@@ -60,6 +60,42 @@ async fn other_pods_are_evicted_when_their_toleration_ends() {
     assert!(remaining_pods(&server).is_empty(), "the failed eviction is retried");
 }
 
+/// Returns a server with a tainted node. A webhook times out for its pods `a-0` to `a-99`, but not for `b-0` to `b-9`.
+fn server_with_hanging_webhook() -> FakeApiServer {
+    let server = FakeApiServer::default();
+    server.state().webhook_hangs_for = Some("a-");
+    for name in (0..100).map(|n| format!("a-{n}")).chain((0..10).map(|n| format!("b-{n}"))) {
+        let pod = json!({"spec": {"nodeName": "node", "containers": []}, "status": {"phase": "Running"}});
+        server.create(POD, &name, pod);
+    }
+    server.create(NODE, "node", json!({"spec": {"taints": [{"key": "lost", "effect": "NoExecute"}]}}));
+    server
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_a_taint_cancels_the_evictions_that_a_webhook_has_delayed() {
+    let server = server_with_hanging_webhook();
+    let _lease = start_one(&server, taint_eviction::controller).await;
+    advance(15).await;
+    let before = remaining_pods(&server);
+    server.update(NODE, "node", |node| node["spec"] = json!({}));
+    server.state().webhook_hangs_for = None;
+    advance(60).await;
+    assert_eq!(remaining_pods(&server).len(), before.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_pods_are_evicted_while_a_webhook_times_out() {
+    let server = server_with_hanging_webhook();
+    let _lease = start_one(&server, taint_eviction::controller).await;
+    advance(60).await;
+    assert_eq!(remaining_pods(&server).len(), 100);
+
+    server.state().webhook_hangs_for = None;
+    advance(60).await;
+    assert!(remaining_pods(&server).is_empty(), "the failed evictions are retried");
+}
+
 #[tokio::test(start_paused = true)]
 async fn other_pods_of_a_lost_node_become_unready() {
     let server = server_with_pods(DENIED);
