@@ -65,12 +65,13 @@ impl Processes for SimulatedNodes {
 
     async fn break_disk(&self, master: usize, failure: DiskFailure) -> Result<Repair> {
         let disk = self.cluster.node(master).host.disk();
-        disk.set_fault(Some(match failure {
+        let fault = match failure {
             DiskFailure::Slow => DiskFault::Slow(SLOW_SYNC),
             DiskFailure::Full => DiskFault::SyncFails(Errno::ENOSPC),
             DiskFailure::Error => DiskFault::SyncFails(Errno::EIO),
-        }));
-        Ok(Box::pin(async { disk.set_fault(None) }))
+        };
+        disk.add_fault(fault);
+        Ok(Box::pin(async move { disk.remove_fault(fault) }))
     }
 
     fn corrupt_log(&self, master: usize, random: &mut StdRng) -> Result<String> {

@@ -39,7 +39,7 @@ pub struct Disk(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    fault: Option<DiskFault>,
+    faults: Vec<DiskFault>,
     /// The writes that a power loss can undo, oldest first.
     unsynced: Vec<Write>,
     /// Set during [`Disk::timed`], to the time at which the operation's syncs are complete.
@@ -56,9 +56,17 @@ struct Write {
 }
 
 impl Disk {
-    /// Breaks the disk, or repairs it.
-    pub fn set_fault(&self, fault: Option<DiskFault>) {
-        self.0.lock().fault = fault;
+    /// Breaks the disk, in addition to the faults that it already has.
+    pub fn add_fault(&self, fault: DiskFault) {
+        self.0.lock().faults.push(fault);
+    }
+
+    /// Undoes one call of [`Disk::add_fault`].
+    pub fn remove_fault(&self, fault: DiskFault) {
+        let faults = &mut self.0.lock().faults;
+        if let Some(position) = faults.iter().position(|other| *other == fault) {
+            faults.remove(position);
+        }
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
@@ -66,7 +74,7 @@ impl Disk {
     }
 
     fn is_full(&self) -> bool {
-        self.0.lock().fault == Some(DiskFault::Full)
+        self.0.lock().faults.contains(&DiskFault::Full)
     }
 
     /// Runs `operation`, and also returns the time at which its syncs are complete. Other syncs take no time.
@@ -105,11 +113,14 @@ impl Disk {
     pub(super) fn sync(&self, fd: BorrowedFd<'_>) -> Result<(), Errno> {
         let inode = fstat(fd)?.st_ino;
         let mut state = self.0.lock();
-        let delay = match state.fault {
-            Some(DiskFault::SyncFails(error)) => return Err(error),
-            Some(DiskFault::Slow(delay)) => delay,
-            Some(DiskFault::Full) | None => Duration::ZERO,
-        };
+        let mut delay = Duration::ZERO;
+        for fault in &state.faults {
+            match *fault {
+                DiskFault::SyncFails(error) => return Err(error),
+                DiskFault::Slow(added) => delay += added,
+                DiskFault::Full => {}
+            }
+        }
         if let Some(ends) = &mut state.operation_ends {
             *ends += delay + events::random_duration(SYNC_LATENCY);
         }
@@ -145,5 +156,23 @@ impl Disk {
 impl Write {
     fn is_durable(&self) -> bool {
         self.durable_at.is_some_and(|time| time <= now())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_stays_full_until_each_fault_that_filled_it_is_over() {
+        let (disk, slow) = (Disk::default(), DiskFault::Slow(Duration::from_secs(1)));
+        for fault in [DiskFault::Full, DiskFault::Full, slow] {
+            disk.add_fault(fault);
+        }
+        for fault in [slow, DiskFault::Full, DiskFault::Full] {
+            assert_eq!(disk.free_bytes(), 0);
+            disk.remove_fault(fault);
+        }
+        assert_ne!(disk.free_bytes(), 0);
     }
 }

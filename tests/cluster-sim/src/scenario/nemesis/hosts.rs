@@ -142,7 +142,7 @@ pub(super) async fn break_disk(fault: &mut Injection<'_>, kind: Kind) {
         Kind::FullDisk => ([fault.master()], DiskFault::Full, "fill the disk of".to_owned()),
         _ => ([fault.node()], DiskFault::SyncFails(Errno::EIO), "fail the syncs of".to_owned()),
     };
-    nodes[0].host.disk().set_fault(Some(defect));
+    nodes[0].host.disk().add_fault(defect);
     fault.last(&action, &nodes).await;
-    nodes[0].host.disk().set_fault(None);
+    nodes[0].host.disk().remove_fault(defect);
 }

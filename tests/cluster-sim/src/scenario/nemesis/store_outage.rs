@@ -26,7 +26,7 @@ pub(super) async fn stop_writes(fault: &mut Injection<'_>) {
     let has_full_disks = fault.random.bool();
     let mut action = if has_full_disks {
         masters.truncate(fault.random.usize(masters.len() / 2 + 1..=masters.len()));
-        masters.iter().for_each(|master| master.host.disk().set_fault(Some(DiskFault::Full)));
+        masters.iter().for_each(|master| master.host.disk().add_fault(DiskFault::Full));
         fault.cut(silent_links.clone());
         "fill the disks of".to_owned()
     } else {
@@ -45,7 +45,7 @@ pub(super) async fn stop_writes(fault: &mut Injection<'_>) {
     context.record_outage("an outage of the store", from, MASTER_UNNOTICED_MAX);
 
     if has_full_disks {
-        masters.iter().for_each(|master| master.host.disk().set_fault(None));
+        masters.iter().for_each(|master| master.host.disk().remove_fault(DiskFault::Full));
     }
     fault.cut(silent_links);
     context.recorder.note("the masters are repaired".to_owned());
