@@ -218,6 +218,28 @@ fn rule_that_multiplies_a_long_name_is_rejected() {
 }
 
 #[test]
+fn role_that_thousands_of_crds_add_to_can_be_bound_by_its_holder() {
+    let verbs = ["get", "list", "watch", "create", "update", "patch", "delete", "deletecollection"];
+    let rule =
+        |crd| json!({"verbs": verbs, "apiGroups": [format!("g{crd}.example.com")], "resources": ["things"]});
+    let role_for = |crds: usize| {
+        let rules = (0..crds).map(rule).collect();
+        (RBAC, "clusterroles", role("ClusterRole", "", &format!("crds-{crds}"), rules))
+    };
+    let held = grant("dev", "a", ("ClusterRole", "crds-3000"), "dev-admin");
+    let authorizer = cluster(&[role_for(2999), role_for(3000), role_for(3001), held]);
+    let bind = |namespace: &str, role: &str| {
+        let new = binding(namespace, "x", ("ClusterRole", role), json!({"kind": "User", "name": "y"}));
+        check_binding(&authorizer.rbac, |a| authorizer.authorize(a), &user("dev-admin"), &new, None)
+    };
+    assert_eq!(bind("dev", "crds-2999"), Ok(()));
+    assert_eq!(bind("dev", "crds-3000"), Ok(()));
+    let error = bind("dev", "crds-3001").expect_err("one rule is not held");
+    assert!(error.message.contains("not currently held:\n{APIGroups:[\"g3000.example.com\"]"), "{error:?}");
+    bind("other", "crds-3000").expect_err("the rules are held only in one namespace");
+}
+
+#[test]
 fn role_with_many_bindings_is_held_once() {
     let held = |bindings: usize| {
         let bind = |index| grant("dev", &format!("b{index}"), ("ClusterRole", "admin"), "dev-admin");

@@ -1,7 +1,7 @@
 //! Privilege escalation prevention: a user can only grant permissions that they hold. The upstream
 //! counterpart is `pkg/registry/rbac/validation`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use apimachinery::status::quote;
 use apimachinery::{ApiError, GroupResource};
@@ -175,10 +175,14 @@ fn confirm_no_escalation(
     namespace: &str,
     wanted: &[PolicyRule],
 ) -> Result<(), EscalationError> {
+    let held = index.rules_for(user, namespace);
+    // A rule that the user holds verbatim needs no comparison, so an aggregated role such as `admin` stays within the
+    // limits however many CRDs add to it. Rules for URLs are kept, because they may name withheld endpoints.
+    let verbatim: HashSet<_> = held.iter().filter(|rule| rule.non_resource_urls.is_empty()).collect();
+    let wanted = &Vec::from_iter(wanted.iter().filter(|rule| !verbatim.contains(rule)).cloned());
     if combinations(wanted) > COMBINATIONS_MAX {
         return Err(EscalationError::TooManyCombinations);
     }
-    let held = index.rules_for(user, namespace);
     let held_strings: usize = held.iter().flat_map(lists).map(Vec::len).sum();
     if wanted.iter().map(expanded_bytes).fold(0, usize::saturating_add) > EXPANDED_BYTES_MAX
         || combinations(wanted).saturating_mul(held_strings) > COMPARISONS_MAX
