@@ -61,6 +61,8 @@ pub enum Check<'a> {
 pub struct Monitor {
     /// The renewals by the storage key of their Lease.
     armed: BTreeMap<Vec<u8>, Renewal>,
+    /// The renewals that [`Monitor::forget`] has set aside, until a new list of the Leases is complete.
+    forgotten: BTreeMap<Vec<u8>, Renewal>,
     /// The last check that found a leader, or the end of a running grace period.
     had_leader_at: Duration,
 }
@@ -71,7 +73,7 @@ impl Monitor {
 
     /// Creates a monitor that has seen no Lease.
     pub fn new(now: Duration) -> Monitor {
-        Monitor { armed: BTreeMap::new(), had_leader_at: now }
+        Monitor { armed: BTreeMap::new(), forgotten: BTreeMap::new(), had_leader_at: now }
     }
 
     /// Records a renewal with armed pods of the Lease at `key`.
@@ -89,7 +91,14 @@ impl Monitor {
 
     /// Forgets all renewals, because the master may have missed later ones.
     pub fn forget(&mut self) {
-        self.armed.clear();
+        self.forgotten.append(&mut self.armed);
+    }
+
+    /// Records that all Leases have been listed. Returns the last renewals of those that were deleted or disarmed while
+    /// the master was missing changes.
+    pub fn finish_list(&mut self) -> Vec<Renewal> {
+        self.forgotten.retain(|key, _| !self.armed.contains_key(key));
+        std::mem::take(&mut self.forgotten).into_values().collect()
     }
 
     /// Returns whether no node has armed pods, so that no checks are needed.
@@ -120,6 +129,11 @@ mod tests {
     use super::*;
     use crate::record::Phase;
 
+    fn renewal(node: &str, seen: Duration) -> Renewal {
+        let record = Record { phase: Phase::Armed, pods: [].into(), witnesses: [].into(), renewal: 0 };
+        Renewal { node: node.to_owned(), record, revision: seen.as_secs(), seen }
+    }
+
     /// Returns the second of the first minute at which a node that renews at the seconds `renewals` is found overdue.
     /// `changes` has the seconds at which the leadership changes.
     fn overdue_at(renewals: &[u64], changes: &[(u64, Leadership)]) -> Option<u64> {
@@ -128,9 +142,7 @@ mod tests {
         for second in 0..60 {
             let now = Duration::from_secs(second);
             if renewals.contains(&second) {
-                let record =
-                    Record { phase: Phase::Armed, pods: [].into(), witnesses: [].into(), renewal: 0 };
-                monitor.arm(b"a", Renewal { node: "a".to_owned(), record, revision: second, seen: now });
+                monitor.arm(b"a", renewal("a", now));
             }
             if now < check_at {
                 continue;
@@ -154,6 +166,23 @@ mod tests {
     #[test]
     fn election_neither_shortens_nor_restarts_the_wait() {
         assert_eq!(overdue_at(&[0], &[(0, Elsewhere), (15, Vacant), (17, Here)]), Some(21));
+    }
+
+    #[test]
+    fn list_after_an_interruption_reveals_the_leases_that_are_no_longer_armed() {
+        let mut monitor = Monitor::new(Duration::ZERO);
+        let [kept, gone, brief] = ["kept", "gone", "brief"].map(|node| renewal(node, Duration::ZERO));
+        monitor.arm(b"kept", kept.clone());
+        monitor.arm(b"gone", gone.clone());
+        monitor.forget();
+        assert!(monitor.is_idle());
+        // The first list is interrupted too.
+        monitor.arm(b"brief", brief.clone());
+        monitor.forget();
+        monitor.arm(b"kept", kept);
+        assert_eq!(monitor.finish_list(), [brief, gone]);
+        assert_eq!(monitor.finish_list(), []);
+        assert!(!monitor.is_idle());
     }
 
     #[test]

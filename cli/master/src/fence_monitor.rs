@@ -91,7 +91,12 @@ impl Fencer {
         loop {
             tokio::select! {
                 followed = leases.next() => match followed {
-                    Followed::Page { kvs, .. } => kvs.iter().for_each(|kv| self.observe(&mut monitor, kv)),
+                    Followed::Page { kvs, is_last, .. } => {
+                        kvs.iter().for_each(|kv| self.observe(&mut monitor, kv));
+                        if is_last {
+                            monitor.finish_list().iter().for_each(|gone| self.endpoint.observe(&gone.node, None));
+                        }
+                    }
                     Followed::Changes { events, .. } => events.iter().for_each(|event| self.observe(&mut monitor, &event.kv)),
                     Followed::Interrupted => monitor.forget(),
                 },
