@@ -41,6 +41,9 @@ const TIMING: Timing = Timing::STANDARD;
 const PERMIT_WAIT: Duration = Duration::from_secs(10);
 /// The interval at which the worker checks the deadlines itself. It is a small part of the margin.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of pods that can be armed, which keeps their list in the Lease below the size limit of annotations. No node
+/// runs that many, but a tenant can bind more to it than the kubelet has had time to reject.
+const PODS_MAX: usize = 2048;
 pub(crate) const ARMING: Job = Job::new(
     "fence",
     Impact::Degraded,
@@ -221,6 +224,8 @@ impl Fence {
             "the masters have fenced this node and are still deleting its pods; see their logs".to_owned()
         } else if state.entries.get(runtime_uid(pod)).is_some_and(|entry| !entry.is_marked) {
             format!("the worker cannot write to {}; check that disk", self.node.config.root_dir.display())
+        } else if state.entries.len() >= PODS_MAX && !state.entries.contains_key(runtime_uid(pod)) {
+            format!("the worker already protects {PODS_MAX} pods, which is its limit; delete some of them")
         } else {
             "the masters have not confirmed that it is this node's".to_owned()
         }

@@ -13,15 +13,12 @@ use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
 use super::renewal::{INTERVAL, TIMEOUT};
-use super::{Entry, Fence, TIMING, launcher};
+use super::{Entry, Fence, PODS_MAX, TIMING, launcher};
 use crate::pod::identity::{PodIdentity, runtime_uid};
 use crate::pod::spec::is_terminal;
 
 /// The number of pods that are confirmed at once, which gets through a full node in a few round trips.
 const READS_MAX: usize = 16;
-/// The number of pods that can be armed, which keeps their list in the Lease below the size limit of annotations. No node
-/// runs that many, but a tenant can bind more to it than the kubelet has had time to reject.
-const PODS_MAX: usize = 2048;
 
 impl Fence {
     /// Keeps the pods that have opted in under the enforcer. Never returns.
