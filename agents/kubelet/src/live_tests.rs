@@ -243,6 +243,13 @@ fn with_a_node(
     Ok(())
 }
 
+/// Returns the Node's condition of the given type, or `Null` if it has none.
+fn node_condition(api: &Api, kind: &str) -> Value {
+    let node = api.get("/api/v1/nodes/worker-1").unwrap_or_default();
+    let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    conditions.into_iter().find(|condition| condition["type"] == kind).unwrap_or_default()
+}
+
 /// Starts a kubelet, waits until its Node is ready, and imports the test image.
 async fn ready_kubelet(
     config: &KubeletConfig,
@@ -250,11 +257,7 @@ async fn ready_kubelet(
     stop: CancellationToken,
 ) -> Result<(tokio::task::JoinHandle<Result<(), crate::KubeletError>>, RemoteRuntime), Failure> {
     let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), stop.clone()));
-    let ready = async || {
-        let node = api.get("/api/v1/nodes/worker-1").unwrap_or_default();
-        let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-    };
+    let ready = async || node_condition(api, "Ready")["status"] == "True";
     if let Err(error) = eventually("the Node is ready", ready).await {
         stop.cancel();
         kubelet.await??;

@@ -54,12 +54,10 @@ impl Api {
         };
         if object.is_null() {
             object = old.unwrap_or_default();
-        } else {
-            state.objects.insert(path.to_owned(), Value::Null);
         }
         object["metadata"]["resourceVersion"] = json!(state.version.to_string());
-        if let Some(slot) = state.objects.get_mut(path) {
-            slot.clone_from(&object);
+        if kind != "DELETED" {
+            state.objects.insert(path.to_owned(), object.clone());
         }
         let event = Bytes::from(format!("{}\n", json!({ "type": kind, "object": object })));
         state
@@ -99,8 +97,7 @@ impl Api {
         {
             return error_response(code);
         }
-        let is_collection = path.ends_with("s")
-            && self.get(&path).is_none()
+        let is_collection = self.get(&path).is_none()
             && parts.method == Method::GET
             && ["/pods", "/nodes", "/services", "/namespaces", "/resourceslices", "/configmaps"]
                 .iter()

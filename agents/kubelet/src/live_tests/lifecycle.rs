@@ -9,7 +9,7 @@ use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::KubeletConfig;
 use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
-use crate::live_tests::{Certificates, IMAGE, Outcome, POD, eventually, ready_kubelet, with_a_node};
+use crate::live_tests::{Certificates, Outcome, POD, eventually, pods, ready_kubelet, with_a_node};
 use crate::qos::CgroupLimits;
 
 #[test]
@@ -18,42 +18,36 @@ fn pod_runs_survives_a_kubelet_restart_and_terminates_without_leaks() -> Outcome
 }
 
 fn pod() -> Value {
-    let script = "echo hello $GREETING; cat /etc/c/k; trap 'echo bye; exit 7' TERM; \
+    let script = "echo hello $GREETING; /bin/busybox cat /etc/c/k; trap 'echo bye; exit 7' TERM; \
                   while :; do echo tick; /bin/busybox sleep 0.1; done";
-    json!({
-        "metadata": { "name": "a", "namespace": "default", "uid": "u-1", "labels": { "app": "web" } },
-        "spec": {
-            "nodeName": "worker-1",
-            "terminationGracePeriodSeconds": 5,
-            "volumes": [
-                { "name": "c", "configMap": { "name": "m" } },
-                { "name": "t", "projected": { "sources": [
-                    { "serviceAccountToken": { "path": "token" } },
-                    { "downwardAPI": { "items": [{ "path": "labels", "fieldRef": { "fieldPath": "metadata.labels" } }] } },
-                ] } },
-            ],
-            "containers": [{
-                "name": "c",
-                "image": IMAGE,
-                "imagePullPolicy": "Never",
-                "command": ["/bin/busybox", "sh", "-c", script.replace("cat ", "/bin/busybox cat ")],
-                "env": [{ "name": "GREETING", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } }],
-                "volumeMounts": [{ "name": "c", "mountPath": "/etc/c" }, { "name": "t", "mountPath": "/t" }],
-                "readinessProbe": {
-                    "exec": { "command": ["/bin/busybox", "true"] }, "periodSeconds": 1, "timeoutSeconds": 60,
-                },
-            }],
-        },
-    })
+    let mut pod = pods::pod("a", script, |spec| {
+        spec["terminationGracePeriodSeconds"] = json!(5);
+        spec["volumes"] = json!([
+            { "name": "c", "configMap": { "name": "m" } },
+            { "name": "t", "projected": { "sources": [
+                { "serviceAccountToken": { "path": "token" } },
+                { "downwardAPI": { "items": [{ "path": "labels", "fieldRef": { "fieldPath": "metadata.labels" } }] } },
+            ] } },
+        ]);
+        let container = &mut spec["containers"][0];
+        container["env"] =
+            json!([{ "name": "GREETING", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } }]);
+        container["volumeMounts"] =
+            json!([{ "name": "c", "mountPath": "/etc/c" }, { "name": "t", "mountPath": "/t" }]);
+        container["readinessProbe"] = json!({ "exec": { "command": ["/bin/busybox", "true"] }, "periodSeconds": 1, "timeoutSeconds": 60 });
+    });
+    pod["metadata"]["labels"] = json!({ "app": "web" });
+    pod
 }
 
 async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &CancellationToken) -> Outcome {
     let api = Api::default();
-    api.put(
-        "/api/v1/namespaces/default/configmaps/m",
-        json!({ "metadata": { "name": "m" }, "data": { "k": "one\n" } }),
-    );
-    let status = || api.get(POD).map(|pod| pod["status"].clone()).unwrap_or_default();
+    let set_config_map = |value: &str| {
+        let object = json!({ "metadata": { "name": "m" }, "data": { "k": value } });
+        api.put("/api/v1/namespaces/default/configmaps/m", object);
+    };
+    set_config_map("one\n");
+    let status = || pods::status(&api, "a");
     let container = || status()["containerStatuses"][0].clone();
 
     // Simulate a cgroup leaked by a shim that outlived its pod.
@@ -112,10 +106,7 @@ async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &Can
     let stop = end.child_token();
     let kubelet = tokio::spawn(crate::run(config.clone(), api.informers(), stop.clone()));
     eventually("the kubelet responds again", async || certificates.get("/healthz").await.is_ok()).await?;
-    api.put(
-        "/api/v1/namespaces/default/configmaps/m",
-        json!({ "metadata": { "name": "m" }, "data": { "k": "two\n" } }),
-    );
+    set_config_map("two\n");
     let changed = async || {
         let cat = format!("output=1&{busybox}cat&command=/etc/c/k");
         certificates.exec(&cat, b"").await.is_ok_and(|(output, _)| output == "two\n")
@@ -131,7 +122,7 @@ async fn scenario(config: &KubeletConfig, certificates: &Certificates, end: &Can
     api.put(POD, ending);
     eventually("the pod is deleted", async || api.get(POD).is_none()).await?;
     assert!(cri.sandboxes(&[]).await?.is_empty());
-    assert!(!config.pod_dir("u-1").exists());
+    assert!(!config.pod_dir("u-a").exists());
 
     // A finalizer keeps this pod, whose controller needs the real exit code.
     let mut tracked = pod();

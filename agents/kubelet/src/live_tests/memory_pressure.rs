@@ -8,7 +8,9 @@ use tokio_util::sync::CancellationToken;
 use crate::config::KubeletConfig;
 use crate::cri::Cri;
 use crate::live_tests::fake_api::Api;
-use crate::live_tests::{Certificates, Outcome, eventually, pods, ready_kubelet, with_a_node};
+use crate::live_tests::{
+    Certificates, Outcome, eventually, node_condition, pods, ready_kubelet, with_a_node,
+};
 
 #[test]
 fn memory_pressure_evicts_and_rejects_pods() -> Outcome {
@@ -35,13 +37,8 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     let (kubelet, cri) = ready_kubelet(&config, &api, end.child_token()).await?;
     let status = |name: &str| pods::status(&api, name);
     let is_reported = async || {
-        let node = api.get("/api/v1/nodes/worker-1").unwrap_or_default();
-        let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        conditions.iter().any(|condition| {
-            condition["type"] == "MemoryPressure"
-                && condition["status"] == "True"
-                && condition["reason"] == "KubeletHasInsufficientMemory"
-        })
+        let condition = node_condition(&api, "MemoryPressure");
+        condition["status"] == "True" && condition["reason"] == "KubeletHasInsufficientMemory"
     };
     eventually("the Node reports MemoryPressure", is_reported).await?;
 
@@ -51,8 +48,7 @@ async fn scenario(config: &KubeletConfig, _: &Certificates, end: &CancellationTo
     };
     eventually("the BestEffort pod is rejected", rejected).await?;
 
-    // A Burstable pod is admitted and later evicted, with the node's 2 s grace period instead of its own 30
-    // s.
+    // A Burstable pod is admitted and later evicted, with the node's grace period instead of its own.
     let burstable = json!({ "requests": { "memory": "1Ki" } });
     pods::put(&api, pod("asked", &burstable));
     eventually("a pod is evicted", async || status("asked")["reason"] == "Evicted").await?;

@@ -214,8 +214,6 @@ async fn check_static_pod_lifecycle(
     let dir = config.static_pods_dir.clone().ok_or("static pod directory is not configured")?;
     std::fs::create_dir_all(&dir)?;
     let mut own = pod("own", "echo own; exec /bin/busybox sleep 1000", |spec| spec["nodeName"] = Value::Null);
-    own["kind"] = json!("Pod");
-    own["apiVersion"] = json!("v1");
     own["metadata"] = json!({ "name": "own" });
     let file = dir.join("own.json");
     std::fs::write(&file, own.to_string())?;
