@@ -34,7 +34,9 @@ fn pod() -> Value {
             json!([{ "name": "GREETING", "valueFrom": { "fieldRef": { "fieldPath": "status.podIP" } } }]);
         container["volumeMounts"] =
             json!([{ "name": "c", "mountPath": "/etc/c" }, { "name": "t", "mountPath": "/t" }]);
-        container["readinessProbe"] = json!({ "exec": { "command": ["/bin/busybox", "true"] }, "periodSeconds": 1, "timeoutSeconds": 60 });
+        container["readinessProbe"] = json!({
+            "exec": { "command": ["/bin/busybox", "true"] }, "periodSeconds": 1, "timeoutSeconds": 60,
+        });
     });
     pod["metadata"]["labels"] = json!({ "app": "web" });
     pod
