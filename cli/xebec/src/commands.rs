@@ -1,18 +1,17 @@
 //! The command line: one module per subcommand, named after it, with its flags and its output. The servers
-//! (`master`, `worker`, `store`) and the client commands (`ctl`) declare their flags in their own crates.
+//! (`master`, `worker`, `store`) and the client commands (`ctl`) declare their flags in their own crates. The hidden
+//! commands that start a server's child processes need no module.
 
 mod bench;
 mod certs;
 mod check;
 pub(crate) mod completion;
-mod controllers;
 mod doctor;
 mod down;
 mod drill;
 mod envtest;
 mod examples;
 mod export;
-mod fence_enforcer;
 mod import;
 mod jepsen;
 mod member;
@@ -26,9 +25,10 @@ mod token;
 mod up;
 mod upgrade;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{CommandFactory, Parser, Subcommand};
 use cluster::process::current_thread_runtime;
 
@@ -48,13 +48,21 @@ pub(crate) enum Command {
     Status(status::Status),
     Doctor(doctor::Doctor),
     Master(Box<master::MasterArgs>),
+    /// Run the scheduler and the controllers for the master that starts this command.
     #[command(hide = true)]
-    Controllers(controllers::Controllers),
+    Controllers {
+        /// Directory of the master, which identifies the process in `ps` and in errors.
+        dir: PathBuf,
+    },
     #[command(subcommand)]
     Member(member::MemberCommand),
     Worker(Box<worker::WorkerArgs>),
+    /// Kill the fenced pods of the worker that starts this command when their deadlines pass.
     #[command(hide = true)]
-    FenceEnforcer(fence_enforcer::FenceEnforcer),
+    FenceEnforcer {
+        /// Directory in which the worker keeps the deadlines.
+        dir: PathBuf,
+    },
     /// Answer DNS queries, ARP requests and health checks for the worker that starts this command.
     #[command(hide = true)]
     Responder,
@@ -98,10 +106,14 @@ pub(crate) fn run(command: Command) -> Result<ExitCode> {
         Command::Status(status) => return status::run(&status),
         Command::Doctor(options) => return doctor::run(&options),
         Command::Master(master) => master::run(&master)?,
-        Command::Controllers(command) => controllers::run(&command)?,
+        Command::Controllers { dir } => {
+            master::run_controllers().with_context(|| format!("controller process of {}", dir.display()))?
+        }
         Command::Member(command) => member::run(&command)?,
         Command::Worker(worker) => worker::run(&worker)?,
-        Command::FenceEnforcer(command) => fence_enforcer::run(&command)?,
+        Command::FenceEnforcer { dir } => {
+            current_thread_runtime()?.block_on(worker::run_fence_enforcer(&dir)).context("fence enforcer")?
+        }
         Command::Responder => worker::run_responder()?,
         Command::Token(command) => token::run(&command)?,
         Command::Certs(command) => return current_thread_runtime()?.block_on(certs::run(&command)),
