@@ -90,6 +90,9 @@ pub struct MasterArgs {
     /// What `/flagz` reports.
     #[arg(skip)]
     pub published_flags: BTreeMap<String, String>,
+    /// Called once, when the master has finished starting.
+    #[arg(skip)]
+    pub on_ready: Option<fn()>,
 }
 
 impl MasterArgs {
@@ -172,6 +175,9 @@ async fn finish_startup(
     is_first_start: bool,
 ) -> Infallible {
     if store.ready().await.is_ok() {
+        if let Some(on_ready) = args.on_ready {
+            on_ready();
+        }
         systemd::notify_ready();
         if let Err(error) = args.standalone.print_next_steps(config, store, is_first_start).await {
             tracing::warn!(

@@ -32,7 +32,8 @@ fn main() -> ExitCode {
     };
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Command::Master(master) = &mut cli.command {
-        allocator::return_memory_promptly();
+        allocator::purge_immediately();
+        master.on_ready = Some(allocator::purge_after_short_delay);
         master.published_flags = settings::publishable(&commands::command(), &matches);
     }
     raise_open_file_limit();
