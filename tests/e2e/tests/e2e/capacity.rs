@@ -29,6 +29,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "capacity::gib_2_large_secrets", run: || fill_and_empty(2048, &large_secret()) },
     Scenario { name: "capacity::gib_2_small_config_maps", run: || fill_and_empty(2048, &small_config_map()) },
     Scenario { name: "capacity::history_larger_than_memory", run: history_larger_than_memory },
+    Scenario { name: "capacity::restart_with_long_history", run: restart_with_long_history },
     Scenario { name: "capacity::far_above_a_new_quota", run: far_above_a_new_quota },
     Scenario { name: "capacity::random_pods", run: random_pods::fit_the_controller_process },
 ];
@@ -125,6 +126,33 @@ fn history_larger_than_memory() -> Result<()> {
         Ok(())
     })?;
     maintain_and_empty(&mut masters)
+}
+
+/// A starting master reads its whole history, and must not keep the memory that it used for that.
+fn restart_with_long_history() -> Result<()> {
+    const GROWTH_MEBIBYTES_MAX: u64 = 64;
+    let mut masters = start(4096, &[])?;
+    let (api, path) = (masters.api(0)?, format!("{NAMESPACE}/configmaps"));
+    let memory = masters.memory[2].clone();
+    let empty = memory.anonymous_mebibytes()?;
+    let mut config_map = json!({"metadata": {"name": "large"}});
+    api.post(&path, &config_map)?;
+    for round in 0..600 {
+        config_map["data"] = json!({"value": format!("{round:04}").repeat(64 << 10)});
+        api.send(Method::PUT, &format!("{path}/large"), Some(&config_map))?;
+    }
+    // Whether freed pages are reused depends on timing, so one start could be lucky.
+    for _ in 0..3 {
+        restart(&mut masters, 2)?;
+        std::thread::sleep(Duration::from_secs(3));
+        let used = memory.anonymous_mebibytes()?;
+        note(format!("{used} MiB after a restart, {empty} MiB when empty"));
+        ensure!(
+            used <= empty + GROWTH_MEBIBYTES_MAX,
+            "{used} MiB after a restart, but {empty} MiB when empty"
+        );
+    }
+    Ok(())
 }
 
 /// The cluster holds three times the default quota. A new master with that quota does not join. The members start with
