@@ -228,7 +228,7 @@ def reference_cluster_parts():
 
 def host_parts():
     networks = f"systemd/networks.py {DOCS}/guide/networking.md"
-    trials = {"install": "", "upgrade": f"{DOCS}/guide/upgrade.md", "power-cuts": ""}
+    trials = {"install": "", "upgrade": f"{DOCS}/guide/upgrade.md", "power-cuts": "scripts/guest"}
     cross = 'make --no-print-directory binary-arm64 PROFILE="${ARM64_PROFILE:-release}"'
     # The scenario switches the members of a store between the architectures under load.
     arm64 = f"""
