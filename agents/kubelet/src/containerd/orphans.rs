@@ -20,6 +20,7 @@ use containerd_client::services::v1::snapshots::snapshots_client::SnapshotsClien
 use containerd_client::services::v1::{
     Container, DeleteContainerRequest, DeleteRequest, ListContainersRequest, ListRequest,
 };
+use k8s_cri::v1::ContainerState;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -83,6 +84,10 @@ fn start_time(pid: Pid) -> Option<u64> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
+async fn sandbox_ids(cri: &RemoteRuntime) -> Result<BTreeSet<String>, CriError> {
+    Ok(cri.sandboxes(&[]).await?.into_iter().map(|sandbox| sandbox.id).collect())
+}
+
 /// Kills shims that the current containerd process has not recovered.
 ///
 /// They belong to sandboxes that the CRI plugin does not know, because its predecessor was killed while
@@ -98,7 +103,10 @@ pub(super) async fn kill_orphaned_shims(
     let (Ok(true), Some(present)) = (bundles.try_exists(), start_time(containerd)) else { return Ok(()) };
     // List shims first, so that a sandbox created in between is not mistaken for an orphan.
     let shims = shims(socket);
-    let known: BTreeSet<String> = cri.sandboxes(&[]).await?.into_iter().map(|sandbox| sandbox.id).collect();
+    let mut known = sandbox_ids(cri).await?;
+    // A container has a shim of its own if that of its sandbox did not respond in time.
+    let containers = cri.containers(&[]).await?.into_iter();
+    known.extend(containers.filter(|it| it.state() == ContainerState::ContainerRunning).map(|it| it.id));
     for shim in shims {
         let earlier = start_time(shim.pid).is_some_and(|start_time| start_time < present);
         if !bundles.join(&shim.id).exists() || (earlier && !known.contains(&shim.id)) {
@@ -114,8 +122,7 @@ pub(super) async fn kill_orphaned_shims(
 pub(super) async fn remove_orphaned_containers(cri: &RemoteRuntime, pid_file: &Path) -> Result<(), CriError> {
     let mut containers = ContainersClient::new(cri.channel()).max_decoding_message_size(LIST_BYTES_MAX);
     let listed = containers.list(namespaced(ListContainersRequest::default())).await?.into_inner().containers;
-    let mut known: BTreeSet<String> =
-        cri.sandboxes(&[]).await?.into_iter().map(|sandbox| sandbox.id).collect();
+    let mut known = sandbox_ids(cri).await?;
     known.extend(cri.containers(&[]).await?.into_iter().map(|container| container.id));
     for container in listed {
         let Container { id, snapshotter, snapshot_key, created_at, .. } = container;
@@ -165,7 +172,7 @@ pub(super) async fn remove_orphaned_netns(
         }
         // Namespace names are random, so a substring match is unambiguous.
         let is_known = specs.iter().any(|spec| spec.contains(&*name.to_string_lossy()));
-        if is_known || !is_older(&path, pid_file) || has_processes(&path) {
+        if is_known || !is_before(modified(&path), pid_file) || has_processes(&path) {
             continue;
         }
         tracing::info!(?path, "removing orphaned network namespace");
@@ -183,10 +190,12 @@ pub(super) async fn release_orphaned_addresses(
     data_dir: &Path,
     pid_file: &Path,
 ) -> Result<(), CriError> {
-    let known: BTreeSet<String> = cri.sandboxes(&[]).await?.into_iter().map(|sandbox| sandbox.id).collect();
+    let known = sandbox_ids(cri).await?;
     for entry in paths_in(data_dir).flat_map(entries) {
         let path = entry.path();
-        if entry.file_name().to_string_lossy().parse::<IpAddr>().is_err() || !is_older(&path, pid_file) {
+        if entry.file_name().to_string_lossy().parse::<IpAddr>().is_err()
+            || !is_before(modified(&path), pid_file)
+        {
             continue;
         }
         // The first line is the ID of the sandbox.
@@ -215,7 +224,7 @@ pub(super) fn remove_dead_bundles(state: &Path, pid_file: &Path) {
     for entry in entries(bundles) {
         let bundle = entry.path();
         let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        if !is_older(&bundle, pid_file) || (!is_hidden && bundle.join("runtime").exists()) {
+        if !is_before(modified(&bundle), pid_file) || (!is_hidden && bundle.join("runtime").exists()) {
             continue;
         }
         // A bundle with a mounted root filesystem is still in use.
@@ -231,18 +240,15 @@ pub(super) fn remove_dead_bundles(state: &Path, pid_file: &Path) {
     }
 }
 
-/// Returns whether `path` was last modified before the current containerd started.
-fn is_older(path: &Path, pid_file: &Path) -> bool {
-    let changed = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
-    matches!((changed(path), changed(pid_file)), (Some(changed), Some(started)) if changed < started)
+fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|meta| meta.modified()).ok()
 }
 
-/// Returns whether `created` precedes the start of the current containerd. Both times come from the system
+/// Returns whether `time` precedes the start of the current containerd. Both times come from the system
 /// clock, so the result holds even if this process's clock is skewed.
-fn is_before(created: Option<prost_types::Timestamp>, pid_file: &Path) -> bool {
-    let started = fs::metadata(pid_file).and_then(|meta| meta.modified()).ok();
-    let created = created.and_then(|at| SystemTime::try_from(at).ok());
-    matches!((created, started), (Some(created), Some(started)) if created < started)
+fn is_before(time: Option<impl TryInto<SystemTime>>, pid_file: &Path) -> bool {
+    let time = time.and_then(|time| time.try_into().ok());
+    matches!((time, modified(pid_file)), (Some(time), Some(started)) if time < started)
 }
 
 /// Removes the sockets of dead shims. containerd leaks one if it is killed while starting or stopping a shim.

@@ -147,6 +147,7 @@ fn main() -> ExitCode {
         Group::new(host_network::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(judges::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(migration::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
+        Group::new(pod_continuity::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(node::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(resource_claims::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),
         Group::new(runtimes::ACCEPTANCE_SCENARIOS).only_if(is_acceptance()),

@@ -154,7 +154,7 @@ fn names_in(dir: &str) -> Vec<String> {
 }
 
 /// Returns the `/proc` directories of the processes whose `file` contains `text`.
-fn processes_with(file: &str, text: &str) -> Vec<PathBuf> {
+pub(crate) fn processes_with(file: &str, text: &str) -> Vec<PathBuf> {
     let all = names_in("/proc").into_iter().map(|pid| Path::new("/proc").join(pid));
     all.filter(|dir| fs::read_to_string(dir.join(file)).is_ok_and(|found| found.contains(text))).collect()
 }

@@ -1,4 +1,4 @@
-//! Pods during a slow image pull, and during the shutdown of their node.
+//! Pods during a slow image pull, with a second shim, and during the shutdown of their node.
 
 use std::fs;
 use std::net::TcpListener;
@@ -11,11 +11,14 @@ use serde_json::json;
 
 use crate::fixtures::{TIMEOUT, create_namespace, get, pod, shared, wait_for_value};
 use crate::networking::routed::FarWorker;
+use crate::node::processes_with;
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "pod_continuity::readiness_during_a_pull", run: readiness_during_a_pull },
     Scenario { name: "pod_continuity::graceful_node_shutdown", run: graceful_node_shutdown },
 ];
+pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] =
+    &[Scenario { name: "pod_continuity::second_shim", run: second_shim }];
 
 /// A container is probed and reported while its sibling's registry does not respond.
 fn readiness_during_a_pull() -> Result<()> {
@@ -85,4 +88,45 @@ fn graceful_node_shutdown() -> Result<()> {
     let message = get(&kubectl, &["node", "far"], &format!("{ready}.message"))?;
     ensure!(message == "node is shutting down", "{message}");
     Ok(())
+}
+
+/// A new containerd loses the sandbox of a container that has a shim of its own. That container gets its grace period,
+/// and no shim remains when the pod has been deleted.
+fn second_shim() -> Result<()> {
+    let cluster = Cluster::up(&["--masters", "1", "--workers", "1"])?;
+    let (image, kubectl) = (cluster.registry()?, create_namespace(&cluster.kubectl()?, "second-shim")?);
+    let (host, run_dir) = (tempfile::tempdir()?, cluster.run_dir("worker-1")?);
+    // The worker looks for orphaned shims 10 s after containerd has started, so the container takes longer to stop.
+    let script = "trap 'sleep 20; touch /host/stopped; exit' TERM; \
+        until rm /host/crash; do sleep 0.2; done 2>/dev/null";
+    let mounts = json!([{"name": "host", "mountPath": "/host"}]);
+    let spec = json!({
+        "terminationGracePeriodSeconds": 60,
+        "containers": [{"name": "c", "image": image, "command": ["sh", "-c", script], "volumeMounts": mounts}],
+        "volumes": [{"name": "host", "hostPath": {"path": host.path()}}],
+    });
+    kubectl.apply(&pod("p", &image, &[], &spec))?;
+    let state = ".status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready";
+    wait_for_value(&kubectl, &["pod", "p"], state, "0 true")?;
+
+    // containerd starts another shim if it cannot connect to that of the sandbox, as happens on a busy host.
+    for bundle in fs::read_dir(run_dir.join("state/io.containerd.runtime.v2.task/k8s.io"))? {
+        let address = fs::read_to_string(bundle?.path().join("address"))?;
+        // The sandbox and its container name the same socket.
+        let _ = fs::remove_file(address.trim_start_matches("unix://"));
+    }
+    fs::write(host.path().join("crash"), "")?;
+    wait_for_value(&kubectl, &["pod", "p"], state, "1 true")?;
+    let shims = || processes_with("cmdline", &format!("-address\0{}", run_dir.display()));
+    ensure!(shims().len() == 2, "the shims are {:?}", shims());
+
+    let containerd = fs::read_to_string(run_dir.join("containerd.pid"))?;
+    ensure!(Command::new("kill").arg(containerd.trim()).status()?.success());
+    wait_for_value(&kubectl, &["pod", "p"], state, "2 true")?;
+    ensure!(host.path().join("stopped").exists(), "the container was killed without its grace period");
+    kubectl.ok(&["delete", "pod", "p", "--grace-period=1"])?;
+    eventually("the shims are gone", TIMEOUT, || {
+        ensure!(shims().is_empty(), "{:?}", shims());
+        Ok(())
+    })
 }
