@@ -94,7 +94,7 @@ fn summarize(plan: &Plan) -> String {
     steps.chain(waits).collect::<Vec<_>>().join(", ")
 }
 
-fn check(pod: &Pod, observed: &Observed, sync_state: &SyncState, second: u64, expected: &str) {
+pub(crate) fn check(pod: &Pod, observed: &Observed, sync_state: &SyncState, second: u64, expected: &str) {
     let plan = plan(pod, None, observed, sync_state, at(second));
     assert_eq!(summarize(&plan), expected, "for {observed:?}");
 }

@@ -402,12 +402,16 @@ fn absent_status(
         message: String::new(),
     };
     let reason = inputs.waiting.get(&spec.name).unwrap_or(&default);
+    // The restart of a lost container is counted now, because the new status no longer shows that it ever ran.
+    let count = |old: &ContainerStatus| {
+        old.restart_count.saturating_add(i32::from(is_active && old.container_id.is_some()))
+    };
     ContainerStatus {
         name: spec.name.clone(),
         image,
         state: Some(waiting(reason)),
         last_state: old.and_then(|old| last(last_terminated(old).cloned())),
-        restart_count: old.map(|old| old.restart_count).unwrap_or_default(),
+        restart_count: old.map_or(0, count),
         volume_mounts: mount_statuses(spec, &[]),
         started: Some(false),
         ..ContainerStatus::default()

@@ -232,3 +232,21 @@ fn sidecar_restarts_all_containers_unless_the_pod_had_finished() {
     }
     assert_eq!(json!(pod.status)["containerStatuses"][0]["restartCount"], 1);
 }
+
+#[test]
+fn restart_of_a_lost_container_is_counted_once_while_it_waits_for_an_init_container() {
+    let mut pod = pod("Always", &[init("i")]);
+    let running = observed(true, vec![container("i", 0, exited(0)), container("c", 4, State::Running)]);
+    pod.status = Some(generate(&pod, &running, false));
+    let count = |status: PodStatus| json!(status)["containerStatuses"][0]["restartCount"].clone();
+    assert_eq!(count(generate(&pod, &Observed::default(), true)), 4, "a terminating pod restarts nothing");
+
+    let initializing = observed(true, vec![container("i", 1, State::Running)]);
+    for _ in 0..2 {
+        let status = generate(&pod, &initializing, false);
+        pod.status = Some(status.clone());
+        assert_eq!(count(status), 5);
+    }
+    let initialized = observed(true, vec![container("i", 1, exited(0))]);
+    crate::plan::tests::check(&pod, &initialized, &SyncState::default(), 0, "start c 5");
+}
