@@ -335,6 +335,9 @@ pub enum ActionError {
     /// The fence rejected the write because the term has ended.
     #[error("the leader lease was lost")]
     Fenced,
+    /// An object could not be created, because its namespace is being deleted. Upstream does not report that either.
+    #[error("the namespace is being terminated")]
+    NamespaceTerminating,
     /// Any other failure.
     #[error("{request}: {message}")]
     Failed {

@@ -1,6 +1,7 @@
 //! Untyped JSON requests to the API server. Using one type for all kinds keeps the executor non-generic.
 
 use client::kube::Client;
+use client::kube::core::Status;
 use http::{Method, Request};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -21,6 +22,9 @@ pub(super) enum RequestError {
         /// Whether the status details name an object.
         names_object: bool,
     },
+    /// Nothing can be created in the namespace any more.
+    #[error("the namespace is being terminated")]
+    NamespaceTerminating,
     /// The request could not be sent, or the response could not be read.
     #[error("{0}")]
     Transport(String),
@@ -40,6 +44,7 @@ impl RequestError {
             }
             RequestError::Status { code: 412, .. } => ActionError::Fenced,
             RequestError::Status { code, message, .. } => ActionError::Failed { request, code, message },
+            RequestError::NamespaceTerminating => ActionError::NamespaceTerminating,
             RequestError::Transport(message) => ActionError::Failed { request, code: 0, message },
         }
     }
@@ -63,14 +68,16 @@ pub(super) async fn send<T: DeserializeOwned>(
         .header("content-type", content_type)
         .body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())
         .map_err(|error| RequestError::Transport(error.to_string()))?;
-    match client.request::<T>(request).await {
-        Ok(object) => Ok(object),
-        Err(client::kube::Error::Api(status)) => Err(RequestError::Status {
-            code: status.code,
-            reason: status.reason.clone(),
-            message: status.message.clone(),
-            names_object: status.details.as_ref().is_some_and(|details| !details.name.is_empty()),
-        }),
-        Err(error) => Err(RequestError::Transport(error.to_string())),
+    let status = match client.request::<T>(request).await {
+        Ok(object) => return Ok(object),
+        Err(client::kube::Error::Api(status)) => status,
+        Err(error) => return Err(RequestError::Transport(error.to_string())),
+    };
+    let Status { code, reason, message, details, .. } = *status;
+    if details.iter().flat_map(|details| &details.causes).any(|cause| cause.reason == "NamespaceTerminating")
+    {
+        return Err(RequestError::NamespaceTerminating);
     }
+    let names_object = details.is_some_and(|details| !details.name.is_empty());
+    Err(RequestError::Status { code, reason, message, names_object })
 }

@@ -156,7 +156,7 @@ impl Term {
                 tracing::debug!(controller, %key, %error, "plan is outdated; requeuing");
                 self.queue.retry_with(key.clone(), STALE_CACHE);
             }
-            ActionError::Exists { .. } => self.queue.retry(key.clone()),
+            ActionError::Exists { .. } | ActionError::NamespaceTerminating => self.queue.retry(key.clone()),
             ActionError::Failed { code, .. } if is_refusal(*code) => {
                 self.queue.retry_with(key.clone(), REFUSED);
                 // A full store refuses the writes of all keys for as long as it is full.

@@ -39,6 +39,8 @@ pub(super) struct State {
     pub(super) webhook_hangs_for: Option<&'static str>,
     /// Whether creations respond with 504 although they take effect.
     pub(super) creations_time_out: bool,
+    /// If set, the creation of a pod is forbidden with this cause.
+    pub(super) pods_forbidden_by: Option<&'static str>,
     revision: u64,
     /// Keyed by collection and name.
     objects: BTreeMap<(String, String), Value>,
@@ -141,6 +143,13 @@ impl State {
             let name = body["metadata"]["name"].as_str().unwrap_or_default();
             if self.objects.contains_key(&(collection.to_owned(), name.to_owned())) {
                 return failure(409, "AlreadyExists");
+            }
+            if let Some(cause) = self.pods_forbidden_by
+                && collection.ends_with("/pods")
+            {
+                let (code, mut status) = failure(403, "Forbidden");
+                status["details"] = json!({"causes": [{"reason": cause}]});
+                return (code, status);
             }
             let created = self.create(collection, body);
             return if self.creations_time_out { failure(504, "Timeout") } else { (201, created) };

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use fencing::{ANNOTATION, LEASE_NAMESPACE, Phase, Record};
 
-use super::convergence::{field, start_one};
+use super::convergence::{STATEFUL_SET, field, start_one};
 use super::*;
-use crate::{fenced_pods, node_ipam, pod_gc, taint_eviction};
+use crate::framework::workload;
+use crate::{fenced_pods, node_ipam, pod_gc, statefulset, taint_eviction};
 
 /// The response to a write that an admission policy denies.
 const DENIED: u16 = 403;
@@ -144,4 +145,22 @@ async fn other_nodes_get_a_pod_cidr() {
     let _lease =
         start_one(&server, |informers| node_ipam::controller(informers, "10.244.0.0/16", 24, "")).await;
     assert_eq!(field(&server, NODE, "b", "/spec/podCIDR"), "10.244.1.0/24");
+}
+
+#[tokio::test(start_paused = true)]
+async fn forbidden_creation_is_reported_unless_the_namespace_is_terminating() {
+    for (cause, is_reported) in [("NamespaceTerminating", false), ("FieldValueForbidden", true)] {
+        let server = FakeApiServer::default();
+        server.state().pods_forbidden_by = Some(cause);
+        let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": []}});
+        let spec = json!({"replicas": 1, "selector": {"matchLabels": {"app": "a"}}, "template": template});
+        server.create(STATEFUL_SET, "a", json!({"spec": spec}));
+        let _lease = start_one(&server, workload::controller::<statefulset::StatefulSets>).await;
+        let has_failure = server.list(EVENT).iter().any(|event| event["reason"] == "FailedCreate");
+        assert_eq!(has_failure, is_reported, "{cause}");
+
+        server.state().pods_forbidden_by = None;
+        advance(5).await;
+        assert_eq!(remaining_pods(&server), ["a-0"], "{cause}: the creation is retried");
+    }
 }
