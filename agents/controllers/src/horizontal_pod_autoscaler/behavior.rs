@@ -129,11 +129,9 @@ fn apply_rate_limits(
 ) -> (i32, Limit) {
     const WITHIN: Limit = ("False", "DesiredWithinRange", "the desired count is within the acceptable range");
     let (min, max) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
-    let behavior = spec.behavior.as_ref();
     // `wanted` can equal `current` and still be out of bounds.
     if wanted > current || wanted > max {
-        let rate_limit =
-            scale_up_limit(rules(behavior, true), behavior.is_some(), history, current, now).max(current);
+        let rate_limit = scale_limit(spec, true, history, current, now).max(current);
         let (bound, limit) = if max > rate_limit {
             let message = "the desired replica count is increasing faster than the maximum scale rate";
             (rate_limit, ("True", "ScaleUpLimit", message))
@@ -145,7 +143,7 @@ fn apply_rate_limits(
             return (bound, limit);
         }
     } else if wanted < current || wanted < min {
-        let rate_limit = scale_down_limit(rules(behavior, false), history, current, now).min(current);
+        let rate_limit = scale_limit(spec, false, history, current, now).min(current);
         let (bound, limit) = if min < rate_limit {
             let message = "the desired replica count is decreasing faster than the maximum scale rate";
             (rate_limit, ("True", "ScaleDownLimit", message))
@@ -169,58 +167,39 @@ fn policies(rules: Option<&HPAScalingRules>, default: &[(&str, i32, i32)]) -> Ve
     }
 }
 
-/// Returns the `selectPolicy`: `Max`, `Min` or `Disabled`.
-fn select(rules: Option<&HPAScalingRules>) -> &str {
-    rules.and_then(|rules| rules.select_policy.as_deref()).unwrap_or("Max")
-}
-
 fn clamp(value: f64) -> i32 {
     // Replica counts are far too small for the cast to lose precision.
     value.clamp(0.0, f64::from(i32::MAX)) as i32
 }
 
-fn scale_up_limit(
-    rules: Option<&HPAScalingRules>,
-    has_behavior: bool,
+/// Returns the highest replica count that the policies allow if `up`, and otherwise the lowest.
+fn scale_limit(
+    spec: &HorizontalPodAutoscalerSpec,
+    up: bool,
     history: &History,
     current: i32,
     now: Timestamp,
 ) -> i32 {
-    if !has_behavior {
+    if up && spec.behavior.is_none() {
         return current.saturating_mul(2).max(4);
     }
-    let bounds = policies(rules, &[("Pods", 4, 15), ("Percent", 100, 15)]).into_iter().map(
-        |(type_, value, period)| {
-            let (added, removed) = history.replicas_changed(now, period);
-            let start = current - added + removed;
-            if type_ == "Pods" {
-                start.saturating_add(value)
-            } else {
-                clamp((f64::from(start) * (1.0 + f64::from(value) / 100.0)).ceil())
-            }
-        },
-    );
-    match select(rules) {
-        "Disabled" => current,
-        "Min" => bounds.min().unwrap_or(current),
-        _ => bounds.max().unwrap_or(current),
-    }
-}
-
-fn scale_down_limit(rules: Option<&HPAScalingRules>, history: &History, current: i32, now: Timestamp) -> i32 {
-    let bounds = policies(rules, &[("Percent", 100, 15)]).into_iter().map(|(type_, value, period)| {
+    let rules = rules(spec.behavior.as_ref(), up);
+    let default: &[_] = if up { &[("Pods", 4, 15), ("Percent", 100, 15)] } else { &[("Percent", 100, 15)] };
+    let bounds = policies(rules, default).into_iter().map(|(type_, value, period)| {
         let (added, removed) = history.replicas_changed(now, period);
         let start = current - added + removed;
-        if type_ == "Pods" {
-            start.saturating_sub(value).max(0)
-        } else {
-            clamp(f64::from(start) * (1.0 - f64::from(value) / 100.0))
+        match type_.as_str() {
+            "Pods" if up => start.saturating_add(value),
+            "Pods" => start.saturating_sub(value).max(0),
+            _ if up => clamp((f64::from(start) * (1.0 + f64::from(value) / 100.0)).ceil()),
+            _ => clamp(f64::from(start) * (1.0 - f64::from(value) / 100.0)),
         }
     });
-    match select(rules) {
-        "Disabled" => current,
-        "Min" => bounds.max().unwrap_or(current),
-        _ => bounds.min().unwrap_or(current),
+    let change = |bound: &i32| if up { i64::from(*bound) } else { -i64::from(*bound) };
+    match rules.and_then(|rules| rules.select_policy.as_deref()) {
+        Some("Disabled") => current,
+        Some("Min") => bounds.min_by_key(change).unwrap_or(current),
+        _ => bounds.max_by_key(change).unwrap_or(current),
     }
 }
 
