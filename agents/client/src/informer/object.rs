@@ -1,6 +1,5 @@
 //! The object types that informers cache, and the keys they are cached under.
 
-use std::borrow::Cow;
 use std::fmt::Debug;
 
 use kube::Resource;
@@ -26,31 +25,23 @@ pub struct Metadata {
     metadata: ObjectMeta,
 }
 
-impl Resource for Metadata {
-    type DynamicType = ();
+impl k8s_openapi::Resource for Metadata {
+    const API_VERSION: &str = "meta.k8s.io/v1";
+    const GROUP: &str = "meta.k8s.io";
+    const KIND: &str = "PartialObjectMetadata";
+    const VERSION: &str = "v1";
+    const URL_PATH_SEGMENT: &str = "";
     type Scope = DynamicResourceScope;
+}
 
-    fn kind(_: &()) -> Cow<'_, str> {
-        "PartialObjectMetadata".into()
-    }
+impl k8s_openapi::Metadata for Metadata {
+    type Ty = ObjectMeta;
 
-    fn group(_: &()) -> Cow<'_, str> {
-        "meta.k8s.io".into()
-    }
-
-    fn version(_: &()) -> Cow<'_, str> {
-        "v1".into()
-    }
-
-    fn plural(_: &()) -> Cow<'_, str> {
-        "".into()
-    }
-
-    fn meta(&self) -> &ObjectMeta {
+    fn metadata(&self) -> &ObjectMeta {
         &self.metadata
     }
 
-    fn meta_mut(&mut self) -> &mut ObjectMeta {
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
         &mut self.metadata
     }
 }

@@ -1,13 +1,12 @@
 //! The cluster's pods as peers of NetworkPolicies, and the sets of them that selectors and named ports stand for.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use client::ObjectKey;
+use client::kube::ResourceExt;
 use client::kube::core::{NamespaceResourceScope, ObjectMeta, Selector, SelectorExt};
-use client::kube::{Resource, ResourceExt};
 use serde::Deserialize;
 
 use crate::config::DNS_PORT;
@@ -36,31 +35,23 @@ struct NamedPort {
     port: u16,
 }
 
-impl Resource for PodPeer {
-    type DynamicType = ();
+impl k8s_openapi::Resource for PodPeer {
+    const API_VERSION: &str = "internal.xebec.io/v1";
+    const GROUP: &str = "internal.xebec.io";
+    const KIND: &str = "PodPeer";
+    const VERSION: &str = "v1";
+    const URL_PATH_SEGMENT: &str = "podpeers";
     type Scope = NamespaceResourceScope;
+}
 
-    fn kind(_: &()) -> Cow<'_, str> {
-        "PodPeer".into()
-    }
+impl k8s_openapi::Metadata for PodPeer {
+    type Ty = ObjectMeta;
 
-    fn group(_: &()) -> Cow<'_, str> {
-        "internal.xebec.io".into()
-    }
-
-    fn version(_: &()) -> Cow<'_, str> {
-        "v1".into()
-    }
-
-    fn plural(_: &()) -> Cow<'_, str> {
-        "podpeers".into()
-    }
-
-    fn meta(&self) -> &ObjectMeta {
+    fn metadata(&self) -> &ObjectMeta {
         &self.metadata
     }
 
-    fn meta_mut(&mut self) -> &mut ObjectMeta {
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
         &mut self.metadata
     }
 }
