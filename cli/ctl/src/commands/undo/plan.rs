@@ -137,7 +137,9 @@ fn check_parents(key: &Key, timelines: &Timelines, steps: &mut Steps) {
     for parent in key.parents() {
         let is_gone = timelines.objects.get(&parent).is_some_and(|parent| !is_present(&parent.live));
         if is_gone && !is_planned(steps, &parent, Action::Create) {
-            steps.entry(key.clone()).and_modify(|step| step.skip = Some(Skip::NoParent(parent)));
+            let is_skipped = steps.get(&parent).is_some_and(|step| step.skip.is_some());
+            let skip = if is_skipped { Skip::ParentSkipped(parent) } else { Skip::NoParent(parent) };
+            steps.entry(key.clone()).and_modify(|step| step.skip = Some(skip));
         }
     }
 }

@@ -101,6 +101,8 @@ pub(super) enum Skip {
     Terminating,
     #[error("{0} has been deleted; run `xebec undo {0}` first")]
     NoParent(Key),
+    #[error("it can return only with {0}, which is skipped too")]
+    ParentSkipped(Key),
     /// The data is gone, for this reason.
     #[error("{0}")]
     Lost(String),

@@ -239,7 +239,7 @@ fn hold_owners(timelines: &Timelines, facts: &Facts, steps: &mut Steps) {
         }
         let is_delayed = match &step.skip {
             Some(Skip::Terminating) => true,
-            Some(Skip::NoParent(_) | Skip::Forbidden(_)) => !facts.is_forced,
+            Some(Skip::NoParent(_) | Skip::ParentSkipped(_) | Skip::Forbidden(_)) => !facts.is_forced,
             _ => false,
         };
         let owners = all_owners(&timelines.deleted, object::uid(old));

@@ -70,6 +70,22 @@ fn contents_do_not_return_to_the_namespace_of_someone_else() {
 }
 
 #[test]
+fn contents_of_a_terminating_namespace_wait_for_it_without_further_advice() {
+    let (namespace, secret) = (core("Namespace", "shop", json!({})), core("Secret", "key", Value::Null));
+    let mut terminating = namespace.clone();
+    terminating["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+    let plan = undo_ann(&[("ann", &namespace, &terminating), (CONTROLLER, &secret, ABSENT)], &Volumes::new());
+    let reasons: BTreeSet<String> =
+        plan.skipped.iter().flat_map(|step| &step.skip).map(Skip::to_string).collect();
+    let expected = [
+        "it can return only with namespaces/shop, which is skipped too",
+        "it is still being deleted; run the command again when it is gone",
+    ];
+    assert_eq!(Vec::from_iter(reasons), expected);
+    assert!(plan.steps.is_empty() && plan.skipped.iter().all(Step::is_blocked));
+}
+
+#[test]
 fn new_namespace_stays_if_it_has_data_or_the_objects_of_others() {
     let (namespace, secret) = (core("Namespace", "shop", json!({})), core("Secret", "key", Value::Null));
     let claim = core("PersistentVolumeClaim", "data", json!({"volumeName": "disk"}));
