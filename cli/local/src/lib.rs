@@ -14,5 +14,6 @@ mod worker_command;
 
 pub use cleanup::{down, purge};
 pub use host_network::registry_address;
+pub use lifecycle::{is_running, lock};
 pub use progress::Progress;
 pub use up::{Config, up};

@@ -111,8 +111,8 @@ fn report_failure(failure: &Failure, progress: &Progress) {
     progress.report(format!("{} {reason}; restarting in {:.1} s", process.name, restart_in.as_secs_f64()));
 }
 
-/// Locks the PID file and writes this process's PID to it. Fails if the cluster is already running.
-pub(crate) fn lock(cluster_dir: &ClusterDir) -> Result<Flock<File>> {
+/// Locks the supervisor's PID file and writes this process's PID to it. Fails if the cluster is already running.
+pub fn lock(cluster_dir: &ClusterDir) -> Result<Flock<File>> {
     fs::create_dir_all(cluster_dir.logs())
         .with_context(|| format!("failed to create {}", cluster_dir.path().display()))?;
     let path = cluster_dir.supervisor();
@@ -125,6 +125,11 @@ pub(crate) fn lock(cluster_dir: &ClusterDir) -> Result<Flock<File>> {
     })?;
     fs::write(&path, format!("{}\n", std::process::id()))?;
     Ok(lock)
+}
+
+/// Returns whether a supervisor holds the cluster's [`lock`].
+pub fn is_running(cluster_dir: &ClusterDir) -> bool {
+    File::open(cluster_dir.supervisor()).is_ok_and(|file| file.try_lock_shared().is_err())
 }
 
 /// Renews the admin certificate and kubeconfig if they are close to expiry.

@@ -12,6 +12,7 @@ use ::drill::report::html;
 use ::drill::{Drill, Options, Printer, Verdict, manual};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use cluster::bootstrap::local_cluster::ClusterDir;
 use cluster::flags::duration::duration;
 use cluster::process::current_thread_runtime;
 use ctl::KubeconfigArgs;
@@ -186,6 +187,11 @@ fn open(dir: &LocalDirArgs) -> Result<LocalCluster> {
 
 fn cut(args: &Cut) -> Result<String> {
     let cluster = open(&args.dir)?;
+    ensure!(
+        local::is_running(&ClusterDir::new(&cluster.dir)?),
+        "the cluster is not running; start it with `xebec up --dir {}`",
+        cluster.dir.display()
+    );
     let cut = manual::Cut {
         nodes: args.nodes.clone(),
         from: args.from.clone(),

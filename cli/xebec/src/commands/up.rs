@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Args;
 use cluster::backup::recovery_key::{Recipient, RecoveryKey};
 use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
@@ -92,8 +92,8 @@ pub(crate) fn run(up: &Up) -> Result<()> {
 
 /// Reruns this command in a new process group and relays its output until the cluster is ready.
 fn detach(up: &Up, cluster_dir: ClusterDir) -> Result<()> {
-    fs::create_dir_all(cluster_dir.logs())
-        .with_context(|| format!("failed to create {}", cluster_dir.logs().display()))?;
+    // Reject a running cluster here, so that its log does not show a failed start. This also creates the directory.
+    drop(local::lock(&cluster_dir)?);
     let log_path = cluster_dir.logs().join("supervisor.log");
     let log = File::options().create(true).append(true).open(&log_path)?;
     let mut log_reader = File::open(&log_path)?;

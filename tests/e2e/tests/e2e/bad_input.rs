@@ -68,6 +68,11 @@ fn second_cluster_in_same_directory() -> Result<()> {
     let dir = cluster.dir().display().to_string();
     let rejected = xebec(&["up", "--dir", &dir, "--workers", "0"])?.rejected()?;
     ensure!(rejected.contains("is already running in") && rejected.contains("xebec down"), "{rejected}");
+    let rejected = cluster.start_rejected(&[])?;
+    ensure!(
+        rejected.contains("is already running in") && !rejected.contains("failed to start"),
+        "{rejected}"
+    );
     // A user in the wrong directory must not be led to believe that the cluster was stopped.
     let output = xebec(&["down", "--dir", &format!("{dir}/nowhere")])?.ok()?;
     ensure!(output.contains("nowhere does not exist: nothing to stop"), "{output}");
