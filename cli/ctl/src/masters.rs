@@ -6,7 +6,7 @@ use anyhow::Result;
 use endpoints::status::{STATUS_PATH, Status};
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
-use rest::Api;
+use rest::{Api, SHARED_CONTEXT};
 
 use crate::error::status;
 use crate::kubeconfig::KubeconfigArgs;
@@ -61,10 +61,10 @@ fn seeds(flags: &KubeconfigArgs, api: &Api) -> Result<Vec<(String, String)>> {
 }
 
 /// Asks the context's server for the membership. If it is down, the servers of the other contexts with the same
-/// user and CA are asked, and if all are down, the result lists those.
+/// user and CA are asked, and if all are down, the result lists those. It lists their shared address only if there is no other.
 pub async fn discover(flags: &KubeconfigArgs) -> Result<Masters> {
     let api = flags.client()?;
-    let seeds = seeds(flags, &api)?;
+    let mut seeds = seeds(flags, &api)?;
     let clients: Vec<Api> = seeds.iter().filter_map(|(_, url)| api.at(url).ok()).collect();
     let ask = async |api: Api| (tokio::time::timeout(TIMEOUT, get_status(&api)).await, api);
     let mut responses: FuturesOrdered<_> = clients.into_iter().map(ask).collect();
@@ -79,6 +79,9 @@ pub async fn discover(flags: &KubeconfigArgs) -> Result<Masters> {
             }
             _ => {}
         }
+    }
+    if seeds.len() > 1 {
+        seeds.retain(|(name, _)| name != SHARED_CONTEXT);
     }
     Ok(Masters { api, urls: seeds })
 }

@@ -24,3 +24,6 @@ pub use self::api::{Api, ConnectionError, Direct, Frontend, JSON, MERGE_PATCH};
 pub use self::client_key::{client_key_data, to_pem};
 pub use self::documents::with_query;
 pub use self::response::{Lines, Reply, StatusError, rejection, status};
+
+/// The kubeconfig context and cluster of the masters' virtual IP or load balancer. It is not a valid name for a master.
+pub const SHARED_CONTEXT: &str = "admin@xebec";

@@ -12,8 +12,6 @@ use crate::components::Components;
 use crate::files;
 
 const FILE: &str = "endpoint.json";
-/// The kubeconfig context of the shared address. It is not a valid name for a master.
-const CONTEXT: &str = "admin@xebec";
 
 /// The contents of `cluster/endpoint.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +76,6 @@ impl Endpoint {
             Some(it) => format!("https://{}:{}", it.host(), it.port_u16().unwrap_or(api_port)),
             None => format!("https://{}:{api_port}", self.vip?),
         };
-        Some((CONTEXT.to_owned(), url))
+        Some((rest::SHARED_CONTEXT.to_owned(), url))
     }
 }

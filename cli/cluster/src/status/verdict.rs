@@ -134,7 +134,8 @@ pub fn warnings(report: &Report) -> Vec<String> {
     warnings.extend(abridge(lines.collect()));
     warnings.extend(settings_warning(members));
     warnings.extend(history_warning(members));
-    if members.len() == 2 {
+    // If no master has responded, the list may come from a kubeconfig that names only some of them.
+    if members.len() == 2 && members.iter().any(|member| member.role != UNREACHABLE) {
         warnings.push("two masters stop serving if either fails; join a third".to_owned());
     }
     let mut versions = members.iter().filter_map(|member| member.version.as_ref());

@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::binary::binary;
+use e2e::binary::{binary, xebec};
 use e2e::host::{ip, pause, signal};
 use e2e::registry::Registry;
 use e2e::{
@@ -453,5 +453,16 @@ fn local_cluster_has_a_virtual_ip() -> Result<()> {
     cluster.pause(&first)?;
     ensure!(reached_holder()? != first);
     write(&kubectl)?;
-    cluster.signal(&first, "CONT")
+    cluster.signal(&first, "CONT")?;
+
+    cluster.stop()?;
+    let (dir, kubeconfig) = (cluster.dir().display(), cluster.dir().join("admin.kubeconfig"));
+    let status = xebec(&["status", "-o", "json", &format!("--kubeconfig={}", kubeconfig.display())])?;
+    let status: Value = serde_json::from_str(&status.out)?;
+    let names: Value =
+        status["members"].as_array().into_iter().flatten().map(|it| it["name"].clone()).collect();
+    ensure!(names == json!(["master-1", "master-2", "master-3"]), "the virtual IP is no master: {names}");
+    let rejected = xebec(&["drill", "cut", "master-1", &format!("--dir={dir}")])?.rejected()?;
+    ensure!(rejected.contains(&format!("start it with `xebec up --dir {dir}`")), "{rejected}");
+    Ok(())
 }

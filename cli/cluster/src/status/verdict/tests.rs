@@ -150,6 +150,7 @@ fn failing_backups_and_unfinished_upgrades_are_reported() {
     let failing =
         MasterReport { tasks: vec![failing_task("backups", Impact::Warning)], ..master("b", "Follower") };
     assert!(warn(vec![good.clone(), good.clone()]).contains("join a third"));
+    assert_eq!(warn(vec![master("a", UNREACHABLE), master("b", UNREACHABLE)]), "");
     assert_eq!(
         warn(vec![good.clone(), good, failing]),
         "task backups on b has been failing for 3s: full; free space"
