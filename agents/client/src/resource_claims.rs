@@ -12,6 +12,8 @@ use kube::ResourceExt;
 pub use resources::quota::devices::{CLASS_RESOURCE_PREFIX, DEVICES_MAX};
 use serde_json::{Value, json};
 
+pub use crate::volume_claims::is_owned_by_pod;
+
 /// Keeps a claim from being deleted while it is allocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// The most pods that can share a claim.
@@ -40,7 +42,7 @@ pub struct ClaimRef<'a> {
 impl ClaimRef<'_> {
     /// Checks that the claim which has the name is the one that is meant.
     pub fn check(&self, pod: &Pod, claim: &ResourceClaim) -> Result<(), ClaimError> {
-        if self.is_generated && !is_owned_by(claim, pod) {
+        if self.is_generated && !is_owned_by_pod(claim, pod) {
             return Err(ClaimError::NotOwned(self.name.to_owned()));
         }
         Ok(())
@@ -91,12 +93,6 @@ pub fn is_from_claim(pod: &Pod, resource: &str) -> bool {
 /// Returns the owner reference of a claim that is generated for `pod`.
 pub fn owner_reference(pod: &Pod) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "name": pod.metadata.name, "uid": pod.metadata.uid, "controller": true})
-}
-
-/// Returns whether a claim was generated for `pod`.
-pub fn is_owned_by(claim: &ResourceClaim, pod: &Pod) -> bool {
-    let mut owners = claim.owner_references().iter();
-    owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
 /// Returns the beginning of a name, to which a hyphen and more can be appended.

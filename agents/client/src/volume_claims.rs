@@ -89,9 +89,9 @@ pub fn claim_names(pod: &Pod) -> Vec<String> {
     volumes.filter_map(|volume| claim_name(pod, volume)).collect()
 }
 
-/// Returns whether a PVC is controlled by this pod, and not by an earlier pod with the same name.
-pub fn is_owned_by_pod(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
-    let mut owners = claim.metadata.owner_references.iter().flatten();
+/// Returns whether a PVC or a ResourceClaim is controlled by this pod, and not by an earlier pod with the same name.
+pub fn is_owned_by_pod(claim: &impl ResourceExt, pod: &Pod) -> bool {
+    let mut owners = claim.owner_references().iter();
     owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 

@@ -7,7 +7,7 @@ use client::k8s_openapi::api::core::v1::Pod;
 use client::k8s_openapi::api::resource::v1::ResourceClaim;
 use client::kube::ResourceExt;
 use client::resource_claims::{
-    allocation, consumers, deallocate_patch, is_owned_by, is_protected, status_patch, unprotect_patch,
+    allocation, consumers, deallocate_patch, is_owned_by_pod, is_protected, status_patch, unprotect_patch,
 };
 use client::{Informer, Informers, ObjectKey};
 use jiff::Timestamp;
@@ -104,7 +104,7 @@ fn plan(claim: &ResourceClaim, find_pod: &dyn Fn(&str) -> Option<Arc<Pod>>) -> V
     } else if remaining.is_empty() && !is_deleted {
         // The garbage collector deletes the claims of a pod that no longer exists.
         let owner = controller_name::<Pod>(&claim.metadata).and_then(|name| find_pod(&name));
-        if owner.is_some_and(|pod| is_owned_by(claim, &pod) && is_done(&pod)) {
+        if owner.is_some_and(|pod| is_owned_by_pod(claim, &pod) && is_done(&pod)) {
             actions.push(Action::delete(claim, ""));
         }
     }

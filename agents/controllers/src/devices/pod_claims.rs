@@ -8,7 +8,7 @@ use client::k8s_openapi::api::core::v1::{Pod, PodResourceClaim, PodResourceClaim
 use client::k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use client::kube::ResourceExt;
 use client::resource_claims::{
-    CONSUMERS_MAX, allocation, claims_of, consumers, entries, is_owned_by, is_reserved_for, name_prefix,
+    CONSUMERS_MAX, allocation, claims_of, consumers, entries, is_owned_by_pod, is_reserved_for, name_prefix,
     owner_reference, reserve_patch, resolve,
 };
 use client::{Informer, Informers, ObjectKey};
@@ -79,7 +79,7 @@ impl Controller for PodClaimsController {
         let Some(pod) = self.pods.get(key).filter(|pod| is_active(pod)) else { return Plan::default() };
         let sibling = |name: &str| ObjectKey::new(&key.namespace, name);
         let mut owned = claims_held_by(&self.claims, &pod);
-        owned.retain(|claim| is_owned_by(claim, &pod));
+        owned.retain(|claim| is_owned_by_pod(claim.as_ref(), &pod));
         let mut actions = generate(&pod, &owned, &|name| self.templates.get(&sibling(name)));
         if !node_name(&pod).is_empty() {
             actions.extend(reserve(&pod, &|name| self.claims.get(&sibling(name))));

@@ -45,7 +45,7 @@ impl VolumeView {
                     format!("persistentvolumeclaim {name:?} not found")
                 });
             };
-            if is_ephemeral && !is_owned_by_pod(claim, pod) {
+            if is_ephemeral && !is_owned_by_pod(claim.as_ref(), pod) {
                 let (namespace, pod) = (pod.namespace().unwrap_or_default(), pod.name_any());
                 return Some(format!(
                     "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
