@@ -187,11 +187,9 @@ fn open(dir: &LocalDirArgs) -> Result<LocalCluster> {
 
 fn cut(args: &Cut) -> Result<String> {
     let cluster = open(&args.dir)?;
-    ensure!(
-        local::is_running(&ClusterDir::new(&cluster.dir)?),
-        "the cluster is not running; start it with `xebec up --dir {}`",
-        cluster.dir.display()
-    );
+    let dir = cluster.dir.display();
+    let is_running = local::is_running(&ClusterDir::new(&cluster.dir)?);
+    ensure!(is_running, "the cluster is not running; start it with `xebec up --dir {dir}`");
     let cut = manual::Cut {
         nodes: args.nodes.clone(),
         from: args.from.clone(),
@@ -206,11 +204,7 @@ fn cut(args: &Cut) -> Result<String> {
         recorder.args(["drill", "record", "--dir"]).arg(&cluster.dir);
         cut.apply(&cluster, recorder)?
     };
-    Ok(format!(
-        "{description} for {:?}; end it with `xebec drill heal --dir {}`",
-        args.limit,
-        cluster.dir.display()
-    ))
+    Ok(format!("{description} for {:?}; end it with `xebec drill heal --dir {dir}`", args.limit))
 }
 
 fn heal(args: &Heal) -> Result<Verdict> {
