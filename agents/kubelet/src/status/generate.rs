@@ -78,7 +78,13 @@ pub(crate) fn status(inputs: &StatusInputs) -> PodStatus {
         .iter()
         .map(|ephemeral| {
             let spec = ephemeral::as_container(ephemeral);
-            let status = container_status(inputs, &spec, false, old_ephemeral);
+            let mut status = container_status(inputs, &spec, false, old_ephemeral);
+            let ran = old_ephemeral.iter().find(|old| old.name == spec.name && old.container_id.is_some());
+            if let (None, Some(old)) = (inputs.observed.newest(&spec.name), ran) {
+                // It must not run again, and only its ID shows that it has run.
+                status = old.clone();
+                mark_lost(&mut status);
+            }
             // Ephemeral containers have no probes.
             ContainerStatus { ready: false, started: None, ..status }
         })
@@ -185,7 +191,12 @@ fn mark_terminated(inits: &mut [ContainerStatus], mains: &mut [ContainerStatus])
     let tried_inits = inits.iter().rposition(was_tried).unwrap_or(0) + 1;
     let tried_mains = if initialized { mains.len() } else { 0 };
     let tried = inits.iter_mut().take(tried_inits).chain(mains.iter_mut().take(tried_mains));
-    for status in tried.filter(|status| terminated(status).is_none()) {
+    tried.for_each(mark_lost);
+}
+
+/// Marks a container that the runtime no longer has as failed, unless its end is known.
+fn mark_lost(status: &mut ContainerStatus) {
+    if terminated(status).is_none() {
         let unknown = ContainerStateTerminated {
             exit_code: 137,
             reason: Some("ContainerStatusUnknown".to_owned()),

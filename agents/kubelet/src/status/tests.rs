@@ -250,3 +250,22 @@ fn restart_of_a_lost_container_is_counted_once_while_it_waits_for_an_init_contai
     let initialized = observed(true, vec![container("i", 1, exited(0))]);
     crate::plan::tests::check(&pod, &initialized, &SyncState::default(), 0, "start c 5");
 }
+
+#[test]
+fn lost_ephemeral_container_is_terminated_and_does_not_run_again() {
+    let mut pod = pod("Always", &[]);
+    if let Some(spec) = &mut pod.spec {
+        let debugger = json!([{ "name": "d", "image": "i" }]);
+        spec.ephemeral_containers = serde_json::from_value(debugger).expect("valid ephemeral containers");
+    }
+    let running = |name| container(name, 0, State::Running);
+    pod.status = Some(generate(&pod, &observed(true, vec![running("c"), running("d")]), false));
+    let after_loss = observed(true, vec![running("c")]);
+    for _ in 0..2 {
+        pod.status = Some(generate(&pod, &after_loss, false));
+        let reported = &json!(pod.status)["ephemeralContainerStatuses"][0];
+        assert_eq!(reported["state"]["terminated"]["reason"], "ContainerStatusUnknown");
+        assert_eq!(reported["restartCount"], 0);
+        crate::plan::tests::check(&pod, &after_loss, &SyncState::default(), 0, "");
+    }
+}
