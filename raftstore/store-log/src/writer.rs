@@ -129,8 +129,9 @@ impl<E: Env> Writer<E> {
             for done in self.batch.done.drain(..).chain(self.current.take()) {
                 done(Err(io::Error::other(reason.clone())));
             }
-            while let Some(job) = self.jobs.recv().await
-                && !matches!(job, Job::Close)
+            // Check the flag instead of waiting for `Job::Close`: the failed write may have been that job's own.
+            while !self.shared.is_closing()
+                && let Some(job) = self.jobs.recv().await
             {
                 reject(job, &reason);
             }
