@@ -267,9 +267,14 @@ impl<E: Env> Log<E> {
         view.segments.values().rev().skip(1).map(|segment| segment.length).sum()
     }
 
+    /// Announces [`Log::close`]. From now on, a write fails instead of waiting for disk space, which releases its caller.
+    pub fn begin_close(&self) {
+        self.inner.shared.close();
+    }
+
     /// Flushes the queued writes and stops the writer. Later writes fail, but reads still work.
     pub async fn close(&self) {
-        self.inner.shared.close();
+        self.begin_close();
         self.inner.jobs.send(Job::Close).await.ok();
         let writer = self.inner.writer.lock().take();
         if let Some(writer) = writer

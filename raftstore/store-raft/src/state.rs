@@ -81,6 +81,8 @@ impl<E: Env> ReplicaState<E> {
             std::mem::take(&mut stop.waiters)
         };
         self.storage.hub.stop(reason);
+        // openraft cannot shut down while it waits for a write, such as that of a vote, on a full disk.
+        self.storage.log.begin_close();
         self.storage.archive.close();
         self.storage.progress.stop();
         for waiter in waiters {
