@@ -149,37 +149,33 @@ impl<E: Env> Writer<E> {
 
     async fn write_all(&mut self) -> Result<(), DiskFailure> {
         loop {
-            match self.next().await {
-                Next::Job(job) => {
-                    let mut next = Some(job);
-                    while let Some(job) = next {
-                        if matches!(job, Job::Close) {
-                            return self.finish().await;
-                        }
-                        self.take(job).await?;
-                        let has_capacity = self.batch.bytes.len() < self.shared.config.batch_bytes_max;
-                        next = if has_capacity { self.jobs.try_recv().ok() } else { None };
-                    }
-                    self.flush().await?;
+            let Some(first) = self.next().await else {
+                self.write_watermark().await?;
+                continue;
+            };
+            let mut next = Some(first);
+            while let Some(job) = next {
+                if matches!(job, Job::Close) {
+                    return self.finish().await;
                 }
-                Next::WatermarkDue => self.write_watermark().await?,
-                Next::Closed => return self.finish().await,
+                self.take(job).await?;
+                let has_capacity = self.batch.bytes.len() < self.shared.config.batch_bytes_max;
+                next = if has_capacity { self.jobs.try_recv().ok() } else { None };
             }
+            self.flush().await?;
         }
     }
 
-    async fn next(&mut self) -> Next {
+    /// Returns the next job, or `None` if the watermark becomes due first. Dropping the log counts as [`Job::Close`].
+    async fn next(&mut self) -> Option<Job> {
         if let Ok(job) = self.jobs.try_recv() {
-            return Next::Job(job);
+            return Some(job);
         }
         let received = match self.watermark_due {
             None => self.jobs.recv().await,
-            Some(due) => match E::Runtime::timeout_at(due, self.jobs.recv()).await {
-                Ok(received) => received,
-                Err(_) => return Next::WatermarkDue,
-            },
+            Some(due) => E::Runtime::timeout_at(due, self.jobs.recv()).await.ok()?,
         };
-        received.map_or(Next::Closed, Next::Job)
+        Some(received.unwrap_or(Job::Close))
     }
 
     /// Adds the frames of one job to the batch.
@@ -454,12 +450,6 @@ async fn wait_for_space<E: Env>(shared: Arc<Shared<E>>, failure: DiskFailure) {
 /// Returns whether an error means that the disk or the user's quota is full.
 fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-enum Next {
-    Job(Job),
-    WatermarkDue,
-    Closed,
 }
 
 /// Fails a job that arrives after the writer has stopped.
