@@ -20,7 +20,7 @@ jobs:
             runner: ubuntu-24.04-arm
     runs-on: ${{ matrix.runner }}
     # A binary runs only with the libraries that it was linked against or later ones, so it is built on Debian 12.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4

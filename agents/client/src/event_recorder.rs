@@ -199,9 +199,7 @@ impl Recorder {
     fn next_name(&self, now: Timestamp) -> i64 {
         let now = i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX);
         let next = |last: i64| now.max(last.saturating_add(1));
-        // This cannot fail because the closure always returns `Some`.
-        let last = self.last_name.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
-        next(last.unwrap_or(0))
+        next(self.last_name.update(Ordering::Relaxed, Ordering::Relaxed, next))
     }
 
     fn new_event(
@@ -243,7 +241,6 @@ impl Recorder {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http::{Request, Response};
     use kube::client::Body;
@@ -252,8 +249,7 @@ mod tests {
     use super::*;
 
     fn recorder() -> Recorder {
-        let unresponsive =
-            service_fn(|_: Request<Body>| std::future::pending::<Result<Response<Body>, Infallible>>());
+        let unresponsive = service_fn(|_: Request<Body>| std::future::pending::<Result<Response<Body>, !>>());
         Recorder::new(Client::new(unresponsive, "default"), "test", "")
     }
 

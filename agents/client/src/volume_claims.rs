@@ -50,7 +50,7 @@ pub fn csi(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
 
 /// Returns the VolumeAttachment name that external attachers and kubelets expect.
 pub fn attachment_name(csi: &CSIPersistentVolumeSource, node: &str) -> String {
-    format!("csi-{:x}", Sha256::digest(format!("{}{}{node}", csi.volume_handle, csi.driver)))
+    format!("csi-{}", hex::encode(Sha256::digest(format!("{}{}{node}", csi.volume_handle, csi.driver))))
 }
 
 /// Returns the VolumeAttachments of a node.

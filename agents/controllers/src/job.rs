@@ -82,7 +82,7 @@ impl Reconciler for JobReconciler {
         }
         let mut backoff = self.backoff.get(&key).unwrap_or_default();
         let planned = plan(&View { job: input.owner, pods: input.dependents, now: input.now }, &mut backoff);
-        self.backoff.set(&key, Some(backoff).filter(|_| !is_finished(input.owner)));
+        self.backoff.set(&key, (!is_finished(input.owner)).then_some(backoff));
         planned
     }
 

@@ -17,7 +17,7 @@ pub fn controller(informers: &Informers, root_ca_pem: String) -> Runnable {
     let mut builder =
         Builder::new("kube-apiserver-serving-clustertrustbundle-publisher-controller", informers);
     // As upstream, the name ends in a hash of the content.
-    let hash = format!("{:x}", Sha256::digest(&root_ca_pem));
+    let hash = hex::encode(Sha256::digest(&root_ca_pem));
     let key = ObjectKey::new("", format!("{}:{hash:.24}", SIGNER.replace('/', ":")));
     let bundles = builder.cache::<ClusterTrustBundle>();
     let keys = vec![key.clone()];

@@ -5,9 +5,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 
-use futures::TryStreamExt;
+use futures::{Stream, TryStreamExt};
 use nix::errno::Errno;
-use rtnetlink::packet_route::address::{AddressAttribute, CacheInfo};
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::neighbour::NeighbourFlags;
 use rtnetlink::packet_route::route::{
@@ -15,9 +16,9 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::{
     AddressMessageBuilder, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan,
-    RouteMessageBuilder, new_connection,
+    NeighbourMessageBuilder, RouteMessageBuilder, new_connection,
 };
-use tokio::task::JoinHandle;
+use tokio::task::AbortHandle;
 
 use crate::namespace::{Namespace, NamespaceError};
 use crate::subnet::Subnet;
@@ -25,7 +26,7 @@ use crate::subnet::Subnet;
 /// An rtnetlink connection to one namespace. Dropping it aborts its task.
 pub struct Links {
     pub(crate) handle: Handle,
-    task: JoinHandle<()>,
+    task: AbortHandle,
 }
 
 /// A network interface.
@@ -71,6 +72,7 @@ pub struct Route {
 
 /// The routing protocol number that identifies routes created by Xebec.
 pub(crate) const ROUTE_PROTOCOL: u8 = 121;
+const DUMP_ATTEMPTS: usize = 10;
 
 /// An error from a link, address or route operation.
 #[derive(Debug, thiserror::Error)]
@@ -116,19 +118,18 @@ impl Links {
             None => new_connection(),
         };
         let (connection, handle, _) = opened.map_err(LinkError::Socket)?;
-        Ok(Links { handle, task: runtime.spawn(connection) })
+        Ok(Links { handle, task: runtime.spawn(connection).abort_handle() })
     }
 
     /// Lists all links.
     pub async fn list(&self) -> Result<Vec<Link>, LinkError> {
-        let messages: Vec<LinkMessage> =
-            self.handle.link().get().execute().try_collect().await.map_err(|e| kernel("list links", &e))?;
+        let messages = dump("list links", || self.handle.link().dump().execute()).await?;
         Ok(messages.iter().map(link).collect())
     }
 
     /// Returns the link called `name`, if it exists.
     pub async fn find(&self, name: &str) -> Result<Option<Link>, LinkError> {
-        let mut found = self.handle.link().get().match_name(name.to_owned()).execute();
+        let mut found = self.handle.link().dump().match_name(name).execute();
         match found.try_next().await {
             Ok(message) => Ok(message.as_ref().map(link)),
             Err(error) if errno(&error) == Some(Errno::ENODEV) => Ok(None),
@@ -142,14 +143,14 @@ impl Links {
         link.map(|link| link.index).ok_or_else(|| LinkError::Missing { name: name.to_owned() })
     }
 
-    /// Creates a bridge in the down state.
+    /// Creates a bridge that is up.
     pub async fn create_bridge(&self, name: &str) -> Result<(), LinkError> {
-        self.add(&format!("bridge {name}"), LinkBridge::new(name).build()).await
+        self.add(&format!("bridge {name}"), LinkBridge::new(name).up().build()).await
     }
 
-    /// Creates a bridge in the down state, which keeps its `hardware` address as ports come and go.
+    /// Creates a bridge that is up, and that keeps its `hardware` address as ports come and go.
     pub async fn create_bridge_with_address(&self, name: &str, hardware: [u8; 6]) -> Result<(), LinkError> {
-        self.add(&format!("bridge {name}"), LinkBridge::new(name).address(hardware.into()).build()).await
+        self.add(&format!("bridge {name}"), LinkBridge::new(name).up().address(hardware.into()).build()).await
     }
 
     /// Creates a veth pair in this namespace, in the down state.
@@ -184,12 +185,12 @@ impl Links {
         hardware: [u8; 6],
         remote: Ipv4Addr,
     ) -> Result<(), LinkError> {
-        let (index, neighbors) = (self.index(name).await?, self.handle.neighbours());
-        let forwarding =
-            neighbors.add_bridge(index, &hardware).destination(remote.into()).flags(NeighbourFlags::Own);
-        for request in [forwarding, neighbors.add(index, address.into()).link_layer_address(&hardware)] {
+        let entry =
+            NeighbourMessageBuilder::new().ifindex(self.index(name).await?).link_layer_address(&hardware);
+        let forwarding = entry.clone().family(AddressFamily::Bridge).flags(NeighbourFlags::Own);
+        for entry in [forwarding.destination(remote.into()), entry.destination(address.into())] {
+            let request = self.handle.neighbour().replace(entry.build());
             request
-                .replace()
                 .execute()
                 .await
                 .map_err(|error| kernel(&format!("add neighbor {address} to {name}"), &error))?;
@@ -244,7 +245,7 @@ impl Links {
     /// Deletes a link, and its peer if it is a veth. Succeeds if the link does not exist.
     pub async fn delete(&self, name: &str) -> Result<(), LinkError> {
         let Some(link) = self.find(name).await? else { return Ok(()) };
-        match self.handle.link().del(link.index).execute().await {
+        match self.handle.link().del_ifindex(link.index).execute().await {
             Err(error) if errno(&error) != Some(Errno::ENODEV) => {
                 Err(kernel(&format!("delete link {name}"), &error))
             }
@@ -254,9 +255,9 @@ impl Links {
 
     /// Lists all IPv4 addresses.
     pub async fn addresses(&self) -> Result<Vec<Address>, LinkError> {
-        let mut all = self.handle.address().get().execute();
+        let start = || self.handle.address().dump().match_family(AddressFamily::Inet).execute();
         let mut found = Vec::new();
-        while let Some(message) = all.try_next().await.map_err(|e| kernel("list addresses", &e))? {
+        for message in dump("list addresses", start).await? {
             // On a point-to-point link Address is the peer's: Local is ours wherever it is given.
             let local = message.attributes.iter().find_map(|attribute| match attribute {
                 AddressAttribute::Local(IpAddr::V4(address)) => Some(*address),
@@ -274,7 +275,7 @@ impl Links {
         let missing = || LinkError::Missing { name: format!("with address {address}") };
         let found = self.addresses().await?.into_iter().find(|known| known.subnet.address() == address);
         let Address { link: index, subnet } = found.ok_or_else(missing)?;
-        let mut found = self.handle.link().get().match_index(index).execute();
+        let mut found = self.handle.link().dump().match_ifindex(index).execute();
         let message = found.try_next().await.map_err(|error| kernel("look up a link", &error))?;
         Ok((link(&message.ok_or_else(missing)?), subnet))
     }
@@ -282,7 +283,7 @@ impl Links {
     /// Adds an address to a link. Succeeds if the link already has it.
     pub async fn add_address(&self, name: &str, subnet: Subnet) -> Result<(), LinkError> {
         let index = self.index(name).await?;
-        let request = self.handle.address().add(index, IpAddr::V4(subnet.address()), subnet.prefix());
+        let request = self.handle.address().add_ip(index, IpAddr::V4(subnet.address()), subnet.prefix());
         match request.execute().await {
             Err(error) if errno(&error) != Some(Errno::EEXIST) => {
                 Err(kernel(&format!("add address {subnet} to {name}"), &error))
@@ -294,12 +295,8 @@ impl Links {
     /// Adds `address/32` to a link, or renews it. The kernel removes it `seconds` after the last renewal.
     pub async fn lease_address(&self, name: &str, address: Ipv4Addr, seconds: u32) -> Result<(), LinkError> {
         let index = self.index(name).await?;
-        let mut request = self.handle.address().add(index, IpAddr::V4(address), 32).replace();
-        let mut lifetime = CacheInfo::default();
-        (lifetime.ifa_preferred, lifetime.ifa_valid) = (seconds, seconds);
-        let attributes = &mut request.message_mut().attributes;
-        attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
-        attributes.push(AddressAttribute::CacheInfo(lifetime));
+        let message = AddressMessageBuilder::<Ipv4Addr>::new().ifindex(index).address(address, 32);
+        let request = self.handle.address().replace(message.lifetimes(seconds, seconds).build());
         request.execute().await.map_err(|error| kernel(&format!("add address {address} to {name}"), &error))
     }
 
@@ -312,9 +309,7 @@ impl Links {
     /// Removes an address from a link. Succeeds if the link does not have it.
     pub async fn delete_address(&self, name: &str, subnet: Subnet) -> Result<(), LinkError> {
         let (index, address) = (self.index(name).await?, subnet.address());
-        let message =
-            AddressMessageBuilder::<Ipv4Addr>::new().index(index).address(address, subnet.prefix()).build();
-        match self.handle.address().del(message).execute().await {
+        match self.handle.address().del_ip(index, address.into(), subnet.prefix()).execute().await {
             Err(error) if errno(&error) != Some(Errno::EADDRNOTAVAIL) => {
                 Err(kernel(&format!("remove address {address} from {name}"), &error))
             }
@@ -324,12 +319,8 @@ impl Links {
 
     /// Lists the IPv4 unicast routes in the main table.
     pub async fn routes(&self) -> Result<Vec<Route>, LinkError> {
-        let filter = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let mut all = self.handle.route().get(filter).execute();
-        let mut found = Vec::new();
-        while let Some(message) = all.try_next().await.map_err(|e| kernel("list routes", &e))? {
-            found.extend(route(&message));
-        }
+        let start = || self.handle.route().dump().match_family(AddressFamily::Inet).execute();
+        let mut found: Vec<Route> = dump("list routes", start).await?.iter().filter_map(route).collect();
         found.sort();
         Ok(found)
     }
@@ -342,7 +333,7 @@ impl Links {
         gateway: Option<Ipv4Addr>,
         link: Option<&str>,
     ) -> Result<(), LinkError> {
-        let mut builder = RouteMessageBuilder::<Ipv4Addr>::new()
+        let mut builder = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(destination.network(), destination.prefix())
             .protocol(RouteProtocol::from(ROUTE_PROTOCOL));
         if let Some(gateway) = gateway {
@@ -354,13 +345,13 @@ impl Links {
                 builder = builder.onlink();
             }
         }
-        let request = self.handle.route().add(builder.build()).replace();
+        let request = self.handle.route().replace(builder.build());
         request.execute().await.map_err(|error| kernel(&format!("add a route to {destination}"), &error))
     }
 
     /// Deletes the route that [`Links::replace_route`] created to `destination`. Succeeds if it does not exist.
     pub async fn delete_route(&self, destination: Subnet) -> Result<(), LinkError> {
-        let message = RouteMessageBuilder::<Ipv4Addr>::new()
+        let message = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(destination.network(), destination.prefix())
             .protocol(RouteProtocol::from(ROUTE_PROTOCOL))
             .build();
@@ -373,7 +364,7 @@ impl Links {
     }
 
     async fn by_name(&self, name: &str) -> Result<LinkMessageBuilder<LinkUnspec>, LinkError> {
-        Ok(LinkUnspec::new_with_index(self.index(name).await?))
+        Ok(LinkUnspec::new_with_ifindex(self.index(name).await?))
     }
 
     async fn add(&self, what: &str, message: LinkMessage) -> Result<(), LinkError> {
@@ -392,6 +383,22 @@ impl Drop for Links {
     fn drop(&mut self) {
         self.task.abort();
     }
+}
+
+/// Collects a dump, and starts it again if a change interrupts it, as happens while pods come and go.
+async fn dump<T, S>(operation: &str, start: impl Fn() -> S) -> Result<Vec<T>, LinkError>
+where
+    S: Stream<Item = Result<T, rtnetlink::Error>>,
+{
+    for _ in 0..DUMP_ATTEMPTS {
+        match start().try_collect().await {
+            Err(rtnetlink::Error::IncompleteDump) => {}
+            // The socket is busy until the rest of an interrupted dump has been read.
+            Err(error) if errno(&error) == Some(Errno::EBUSY) => {}
+            result => return result.map_err(|error| kernel(operation, &error)),
+        }
+    }
+    Err(kernel(operation, &rtnetlink::Error::IncompleteDump))
 }
 
 fn link(message: &LinkMessage) -> Link {
@@ -455,7 +462,7 @@ fn route(message: &RouteMessage) -> Option<Route> {
 
 fn errno(error: &rtnetlink::Error) -> Option<Errno> {
     match error {
-        rtnetlink::Error::NetlinkError(message) => Some(Errno::from_raw(message.raw_code().abs())),
+        rtnetlink::Error::NetlinkError(message) => Some(Errno::from_raw(message.code.saturating_abs())),
         _ => None,
     }
 }

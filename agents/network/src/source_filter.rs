@@ -4,18 +4,15 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use futures::StreamExt;
 use nix::libc::{self, BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
-use rtnetlink::packet_core::{DefaultNla, NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::tc::{
-    TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
-};
+use rtnetlink::TcMessageBuilder;
+use rtnetlink::packet_core::DefaultNla;
+use rtnetlink::packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcOption};
 
 use crate::links::Links;
 
 /// Identifies the filter among those that other programs attach to the link.
-const FILTER_HANDLE: u32 = 0xebec;
+const FILTER_HANDLE: u16 = 0xebec;
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
 /// The verdicts `TC_ACT_UNSPEC`, which continues with the next filter, and `TC_ACT_SHOT`.
@@ -28,15 +25,12 @@ const HAS_VLAN_TAG: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_VLAN_TAG_PRESENT) as 
 /// from `address`. An earlier filter is replaced atomically.
 pub async fn attach(port: &str, hardware: u64, address: Ipv4Addr) -> io::Result<()> {
     let links = Links::open(None).map_err(io::Error::other)?;
-    let index = links.index(port).await.map_err(io::Error::other)? as i32;
+    let index = links.index(port).await.map_err(io::Error::other)?;
+    let on_port = TcMessageBuilder::with_dev(index).map_err(io::Error::other)?;
 
-    let mut qdisc = TcMessage::with_index(index);
-    qdisc.header.parent = TcHandle::INGRESS;
-    qdisc.header.handle = TcHandle { major: u16::MAX, minor: 0 };
-    qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-    match create(&links, "sch_ingress", RouteNetlinkMessage::NewQueueDiscipline(qdisc), libc::NLM_F_EXCL)
-        .await
-    {
+    let qdisc = on_port.clone().parent(TcHandle::INGRESS.into()).handle(u16::MAX, 0);
+    let qdisc = qdisc.append_attribute(TcAttribute::Kind("clsact".to_owned())).build();
+    match links.handle.qdisc().add(qdisc).execute().await.map_err(|error| refusal("sch_ingress", error)) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
@@ -47,25 +41,21 @@ pub async fn attach(port: &str, hardware: u64, address: Ipv4Addr) -> io::Result<
         TcOption::Other(DefaultNla::new(TCA_BPF_OPS, program.concat())),
         TcOption::Bpf(TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)),
     ];
-    let mut filter = TcMessage::with_index(index);
-    filter.header.parent = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
-    filter.header.handle = FILTER_HANDLE.into();
-    // The filter has the first priority, and sees all protocols.
-    filter.header.info = TcHandle { major: 1, minor: (libc::ETH_P_ALL as u16).to_be() }.into();
-    filter.attributes = vec![TcAttribute::Kind("bpf".to_owned()), TcAttribute::Options(options)];
-    create(&links, "cls_bpf", RouteNetlinkMessage::NewTrafficFilter(filter), libc::NLM_F_REPLACE).await
+    let filter = on_port
+        .parent_ingress()
+        .handle(0, FILTER_HANDLE)
+        .priority(1)
+        .protocol(libc::ETH_P_ALL as u16)
+        .append_attribute(TcAttribute::Kind("bpf".to_owned()))
+        .append_attribute(TcAttribute::Options(options))
+        .build();
+    links.handle.traffic_filter().replace(filter).execute().await.map_err(|error| refusal("cls_bpf", error))
 }
 
-async fn create(links: &Links, module: &str, message: RouteNetlinkMessage, flags: i32) -> io::Result<()> {
-    let mut request = NetlinkMessage::from(message);
-    request.header.flags = (libc::NLM_F_REQUEST | libc::NLM_F_ACK | libc::NLM_F_CREATE | flags) as u16;
-    let mut responses = links.handle.clone().request(request).map_err(io::Error::other)?;
-    while let Some(response) = responses.next().await {
-        if let NetlinkPayload::Error(error) = response.payload {
-            return Err(io::Error::new(error.to_io().kind(), format!("kernel module {module}: {error}")));
-        }
-    }
-    Ok(())
+/// Names the kernel module that a request needs, because the kernel may lack it.
+fn refusal(module: &str, error: rtnetlink::Error) -> io::Error {
+    let rtnetlink::Error::NetlinkError(error) = error else { return io::Error::other(error) };
+    io::Error::new(error.to_io().kind(), format!("kernel module {module}: {error}"))
 }
 
 /// Returns the instructions of the filter. A load beyond the end of a frame lets it pass. That is harmless, because its

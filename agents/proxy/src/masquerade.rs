@@ -1,7 +1,6 @@
 //! Masquerading (SNAT) of a host-local network, in a separate table. `xebec up` uses it to give its workers
 //! outbound connectivity.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use network::Subnet;
@@ -17,7 +16,7 @@ pub fn install(table: &str, source: Subnet, excluded: &[Subnet]) -> Result<(), P
 }
 
 /// Like [`install`], and installs the rules again whenever another program changes them.
-pub async fn maintain(table: &str, source: Subnet, excluded: &[Subnet]) -> Result<Infallible, ProxyError> {
+pub async fn maintain(table: &str, source: Subnet, excluded: &[Subnet]) -> Result<!, ProxyError> {
     let table = Table::plain(table)?;
     let watch = Watch::of(&[&table])?;
     loop {

@@ -736,8 +736,9 @@ async fn custom_resource_with_a_built_in_name_is_a_plain_object() {
 
 #[tokio::test]
 async fn addresses_need_a_range_that_allows_them() {
+    let external = [192, 0, 2, 8].into()..=[192, 0, 2, 15].into();
     let chain = Admission::new().with_cluster_addresses(admission::ClusterAddresses {
-        external_ips: vec![[192, 0, 2, 8].into()..=[192, 0, 2, 15].into()],
+        external_ips: vec![external],
         pod_ips: Some([10, 244, 0, 0].into()..=[10, 244, 255, 255].into()),
     });
     let node = |spec: Value| json!({"metadata": {"name": "n1"}, "spec": spec});

@@ -25,7 +25,7 @@ pub enum YamlError {
     Encoding(#[from] std::str::Utf8Error),
     /// It is not YAML.
     #[error(transparent)]
-    Syntax(#[from] Box<ScanError>),
+    Syntax(#[from] ScanError),
     /// It has no JSON form, or exceeds a limit.
     #[error("{reason} at line {line} column {column}")]
     Unconvertible {
@@ -61,8 +61,8 @@ pub fn documents(text: &str, limit: usize) -> Result<Vec<Value>, YamlError> {
         copies_left: COPIED_WEIGHT + COPIED_WEIGHT_PER_BYTE * text.len(),
     };
     for event in Parser::new_from_str(text) {
-        let (event, span) = event.map_err(Box::new)?;
-        if matches!(event, Event::DocumentEnd) {
+        let (event, span) = event?;
+        if matches!(event, Event::DocumentEnd { .. }) {
             parsed.push(document.root.take().unwrap_or_default());
             document.weight_left = weight::MAX;
             if parsed.len() == limit {
@@ -98,22 +98,22 @@ struct Collection {
 impl Document {
     fn take(&mut self, event: Event<'_>) -> Result<(), &'static str> {
         match event {
-            Event::SequenceStart(_, anchor, _) => self.start(Value::Array(Vec::new()), anchor),
-            Event::MappingStart(_, anchor, _) => self.start(Value::Object(Map::new()), anchor),
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::SequenceStart { anchor_id, .. } => self.start(Value::Array(Vec::new()), anchor_id),
+            Event::MappingStart { anchor_id, .. } => self.start(Value::Object(Map::new()), anchor_id),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 let ended = self.open.pop().ok_or("unexpected end of a collection")?;
                 self.add(ended.value, ended.anchor)
             }
-            Event::Scalar(text, style, anchor, tag) => {
+            Event::Scalar { value: text, style, anchor_id, tag, .. } => {
                 if let Some(open) = self.open.last_mut().filter(|open| open.key.is_none()) {
-                    open.is_merging = text == "<<" && style == ScalarStyle::Plain;
+                    open.is_merging = text == "<<" && matches!(style, ScalarStyle::Plain { .. });
                 }
                 let value = scalar(&text, style, tag.as_deref())?;
                 self.charge(weight::shallow(&value))?;
-                self.add(value, anchor)
+                self.add(value, anchor_id)
             }
-            Event::Alias(anchor) => {
-                let value = self.anchors.get(&anchor).ok_or("an anchor contains itself")?.clone();
+            Event::Alias { anchor_id, .. } => {
+                let value = self.anchors.get(&anchor_id).ok_or("an anchor contains itself")?.clone();
                 if self.open.len() + depth(&value) > DEPTH_MAX {
                     return Err("exceeded max depth");
                 }
@@ -189,13 +189,13 @@ fn depth(value: &Value) -> usize {
 
 /// Returns whether `text` is still a string when written without quotes.
 pub fn is_plain_string(text: &str) -> bool {
-    matches!(scalar(text, ScalarStyle::Plain, None), Ok(Value::String(_)))
+    matches!(scalar(text, ScalarStyle::plain(), None), Ok(Value::String(_)))
 }
 
 /// Resolves a scalar by the rules of YAML 1.1, which upstream follows.
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, &'static str> {
     let is_typed = match tag {
-        None => style == ScalarStyle::Plain,
+        None => matches!(style, ScalarStyle::Plain { .. }),
         Some(tag) => match tag.suffix_in_namespace("tag:yaml.org,2002:") {
             Some(name) => matches!(&*name, "null" | "bool" | "int" | "float"),
             None => return Err("custom tags are not supported"),

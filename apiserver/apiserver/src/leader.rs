@@ -1,6 +1,5 @@
 //! The leader endpoint, through which agents choose a master (ADR 29). There is no upstream counterpart.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -72,7 +71,7 @@ impl Announcer {
         let lines = stream::unfold(latest, |mut latest| async move {
             latest.changed().await.ok()?;
             let line = latest.borrow_and_update().clone();
-            Some((Ok::<_, Infallible>(line), latest))
+            Some((Ok::<_, !>(line), latest))
         });
         let body = Body::from_stream(lines.take_until(stop.clone().cancelled_owned()));
         response::bytes(StatusCode::OK, "application/json", "").map(|_| body)

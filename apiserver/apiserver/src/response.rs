@@ -9,8 +9,6 @@ pub(crate) mod items;
 mod protobuf;
 mod yaml;
 
-use std::convert::Infallible;
-
 use apimachinery::ApiError;
 use axum::body::Body;
 use bytes::Bytes;
@@ -214,7 +212,7 @@ pub(crate) async fn compressed(response: Response<Body>) -> Response<Body> {
     request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
     let service = tower::service_fn(move |_: Request<()>| {
         let response = std::mem::take(&mut *response.lock());
-        std::future::ready(Ok::<_, Infallible>(response))
+        std::future::ready(Ok::<_, !>(response))
     });
     let Ok(response) = Compression::new(service).quality(CompressionLevel::Fastest).oneshot(request).await;
     response.map(Body::new)

@@ -1,7 +1,6 @@
 //! The failover workload of `xebec bench scale`: kills the lease holder and measures the recovery.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -25,7 +24,7 @@ const WRITE_OBJECTIVE: Duration = Duration::from_secs(1);
 const WATCH_OBJECTIVE: Duration = Duration::from_secs(10);
 
 /// Keeps `client` and its clones on the lease holder.
-pub(super) async fn follow_holder(client: &Client) -> Infallible {
+pub(super) async fn follow_holder(client: &Client) -> ! {
     loop {
         sleep(LEADER_POLL).await;
         client.switch_to_holder().await;

@@ -83,7 +83,7 @@ pub(super) async fn run(client: &Client, meter: &mut Meter, plan: &Plan) -> Resu
         control.switch_to_holder().await.context("--failover needs a Xebec cluster with a lease holder")?;
         tokio::select! {
             outcome = workloads => outcome,
-            never = failover::follow_holder(&control) => match never {},
+            never = failover::follow_holder(&control) => never,
         }
     } else {
         workloads.await

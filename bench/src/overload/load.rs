@@ -1,6 +1,5 @@
 //! Generates the load, samples the servers, and shows the progress.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +56,7 @@ pub(super) async fn run(
     }
 }
 
-async fn generate(workload: &Arc<Workload>, timeline: &Arc<Timeline>) -> Result<Infallible> {
+async fn generate(workload: &Arc<Workload>, timeline: &Arc<Timeline>) -> Result<!> {
     let mut operations = JoinSet::new();
     for client in 0..CAPACITY_CLIENTS {
         operations.spawn(run_closed_loop(workload.clone(), timeline.clone(), client / CLIENTS_PER_LANE));

@@ -158,15 +158,15 @@ fn positions(input: &str, lines_before: usize) -> Vec<Positions> {
     for (event, span) in Parser::new_from_str(input).map_while(Result::ok) {
         let line = lines_before + span.start.line();
         let (key, inner) = match event {
-            Event::Scalar(text, ..) => (text.into_owned(), None),
-            Event::Alias(_) => (String::new(), None),
-            Event::MappingStart(..) => (String::new(), Some(Next::Key)),
-            Event::SequenceStart(..) => (String::new(), Some(Next::Item(0))),
-            Event::MappingEnd | Event::SequenceEnd => {
+            Event::Scalar { value: text, .. } => (text.into_owned(), None),
+            Event::Alias { .. } => (String::new(), None),
+            Event::MappingStart { .. } => (String::new(), Some(Next::Key)),
+            Event::SequenceStart { .. } => (String::new(), Some(Next::Item(0))),
+            Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
                 open.pop();
                 continue;
             }
-            Event::DocumentEnd => {
+            Event::DocumentEnd { .. } => {
                 documents.push(std::mem::take(&mut document));
                 continue;
             }

@@ -1,6 +1,5 @@
 //! The host network of an `xebec up` cluster: the bridge, network namespaces, routes and masquerading (SNAT).
 
-use std::convert::Infallible;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
@@ -113,7 +112,7 @@ pub(crate) fn firewall_config(cluster: &Cluster) -> Result<firewall::Config> {
 
 /// Keeps the bridge's traffic admitted and masqueraded while other programs change the host's rules. What remains
 /// blocked is printed with its commands.
-pub(crate) async fn maintain(cluster: &Cluster, progress: &Progress) -> Infallible {
+pub(crate) async fn maintain(cluster: &Cluster, progress: &Progress) -> ! {
     let has_namespaces =
         !cluster.workers.is_empty() || cluster.masters.iter().any(|master| master.netns.is_some());
     if cluster.bridged && has_namespaces {
@@ -126,7 +125,7 @@ pub(crate) async fn maintain(cluster: &Cluster, progress: &Progress) -> Infallib
     std::future::pending().await
 }
 
-async fn maintain_firewall(cluster: &Cluster, progress: &Progress) -> Result<Infallible> {
+async fn maintain_firewall(cluster: &Cluster, progress: &Progress) -> Result<!> {
     let mut firewall = Firewall::open(firewall_config(cluster)?)?;
     let mut reported = Findings::default();
     loop {
@@ -139,8 +138,8 @@ async fn maintain_firewall(cluster: &Cluster, progress: &Progress) -> Result<Inf
     }
 }
 
-async fn maintain_masquerade(cluster: &Cluster) -> Result<Infallible> {
-    Ok(masquerade::maintain(&cluster.bridge(), bridge_subnet(cluster)?, &cluster_cidrs(cluster)?).await?)
+async fn maintain_masquerade(cluster: &Cluster) -> Result<!> {
+    masquerade::maintain(&cluster.bridge(), bridge_subnet(cluster)?, &cluster_cidrs(cluster)?).await?
 }
 
 /// Restores the IP forwarding sysctls when the last cluster on the host stops. Forwarding stays on if another

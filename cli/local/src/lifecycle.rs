@@ -55,7 +55,7 @@ pub(crate) async fn run_cluster(
     let (processes, mut failures) = Processes::new();
     let mut host_rules = Box::pin(host_network::maintain(cluster, progress));
     let outcome = tokio::select! {
-        never = &mut host_rules => match never {},
+        never = &mut host_rules => never,
         outcome = start(masters, cluster_dir, cluster, &processes, progress) => outcome.map(|()| true),
         error = first_failure(&mut failures) => Err(error),
         _ = terminate.recv() => Ok(false),
@@ -69,7 +69,7 @@ pub(crate) async fn run_cluster(
             loop {
                 tokio::select! {
                     Some(failure) = failures.recv() => report_failure(&failure, progress),
-                    never = &mut host_rules => match never {},
+                    never = &mut host_rules => never,
                     _ = renewal.tick() => renew_admin_if_due(cluster_dir, cluster, progress),
                     _ = terminate.recv() => break,
                     _ = interrupt.recv() => break,

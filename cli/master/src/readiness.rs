@@ -1,7 +1,6 @@
 //! Finds out whether masters can serve: this one for its log, and all of them for the endpoints of the
 //! `kubernetes` Service.
 
-use std::convert::Infallible;
 use std::net::SocketAddrV4;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -65,7 +64,7 @@ impl Prober {
 }
 
 /// Logs that this master is serving once a quorum has confirmed that it is a member. Never returns.
-pub(crate) async fn announce(store: StoreHandle, master: &Member) -> Infallible {
+pub(crate) async fn announce(store: StoreHandle, master: &Member) -> ! {
     let mut warn_at = Some(Instant::now() + WARNING_DELAY);
     loop {
         let has_quorum = store.barrier(Consistency::Linearizable, QUORUM_TIMEOUT).await.is_ok();

@@ -3,7 +3,6 @@
 //! To add a flag, add a field to [`MasterArgs`] and pass it to its component in `run_components`.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,12 +167,7 @@ pub fn serve<'a>(
 }
 
 /// Waits until this master is a voter of a cluster with a quorum, and then reports to systemd and the operator.
-async fn finish_startup(
-    config: &MasterConfig,
-    args: &MasterArgs,
-    store: &Store,
-    is_first_start: bool,
-) -> Infallible {
+async fn finish_startup(config: &MasterConfig, args: &MasterArgs, store: &Store, is_first_start: bool) -> ! {
     if store.ready().await.is_ok() {
         if let Some(on_ready) = args.on_ready {
             on_ready();
@@ -328,8 +322,8 @@ async fn run_components(
         () = lineage.superseded() => Ok(Ending::Superseded),
         () = upgrade_request => Ok(Ending::Upgrading),
         exit = store.wait() => Err(exit),
-        never = finish_startup(config, args, &store, is_first_start) => match never {},
-        never = readiness::announce(store.handle(), &config.member) => match never {},
+        never = finish_startup(config, args, &store, is_first_start) => never,
+        never = readiness::announce(store.handle(), &config.member) => never,
     };
     if matches!(ending, Ok(Ending::Superseded)) {
         // The API and the virtual IP must not outlast the node, which can take 20 s to stop.

@@ -4,7 +4,6 @@
 
 mod standby;
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -235,7 +234,7 @@ impl Lineage {
     }
 
     /// Confirms to every successor that this master has stopped, and tells clients why.
-    async fn stand_by(self: &Arc<Self>, dir: &Path) -> Result<Infallible> {
+    async fn stand_by(self: &Arc<Self>, dir: &Path) -> Result<!> {
         let voters = record::read_voters(dir).await?;
         let _lock = self.lock_data()?;
         self.own.send_modify(|own| (own.voters, own.has_stopped) = (voters, true));

@@ -52,6 +52,8 @@ pub fn run(args: &WorkerArgs) -> Result<()> {
     if let Some(master) = args.colocated {
         detach_from_master(master)?;
     }
+    // The allocator disables them for every `xebec` process, and containers would inherit that.
+    set_thp_disable(false).context("failed to re-enable transparent huge pages")?;
     process::protect_from_oom_killer();
     // With a restrictive inherited umask, non-root containers could not read files that this process and
     // containerd create for them, such as /etc/hosts and ConfigMap volumes.
@@ -216,6 +218,5 @@ fn detach_from_master(master: u32) -> Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM)).context("failed to set the parent death signal")?;
     // No signal comes for a parent that has exited already.
     ensure!(std::os::unix::process::parent_id() == master, "the master has exited");
-    setpriority_process(None, 0).context("failed to reset the process priority")?;
-    set_thp_disable(false).context("failed to re-enable transparent huge pages")
+    setpriority_process(None, 0).context("failed to reset the process priority")
 }

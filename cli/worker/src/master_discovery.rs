@@ -48,7 +48,7 @@ pub(crate) async fn discover_masters(
 ) {
     let remedy = "check that the worker's directory is writable";
     let task = health.register(Job::new("master-discovery", Impact::Warning, remedy));
-    for round in 1_u64.. {
+    for round in 1..u64::MAX {
         tokio::time::sleep(INTERVAL).await;
         let bundle = ca_bundle(connection).await;
         if let Some(bundle) = &bundle {

@@ -151,7 +151,7 @@ async fn join_and_serve(args: &WorkerArgs, host: &dyn WorkerHost) -> Result<()> 
         outcome = stopped => Some(Ok(outcome)),
         exited = components.join_next() => exited,
         () = leader_history::follow(&args.dir, &connection, &informers, client_tls.subscribe()) => None,
-        never = rotator.stay_admitted() => match never {},
+        never = rotator.stay_admitted() => never,
         error = client_rotation => Some(Ok(Err(error))),
         error = serving_rotation => Some(Ok(Err(error))),
         () = discover_masters(&args.dir, &args.server, response.clone(), &connection, &ca, &token_key, informers.health()) => None,

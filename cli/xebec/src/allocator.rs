@@ -1,20 +1,15 @@
 //! The global allocator and its settings.
 
-#![allow(unsafe_code, reason = "the `mimalloc` crate does not expose the options of its C library")]
+#![allow(unsafe_code, reason = "the `mimalloc` crate has no safe way to set the default of an option")]
 
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
+
+use mimalloc::sys::{mi_option_arena_purge_mult, mi_option_purge_delay, mi_option_set_default};
 
 // The store's maps and the watch buffers make many small allocations, and mimalloc returns freed pages to the
 // OS sooner than glibc does.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// The value of `mi_option_purge_delay` in `mimalloc.h`.
-const PURGE_DELAY_OPTION: c_int = 15;
-
-unsafe extern "C" {
-    fn mi_option_set_default(option: c_int, value: c_long);
-}
 
 /// Returns freed pages to the OS at once. That slows writes by up to a third, so a master does it only while it starts.
 ///
@@ -24,7 +19,7 @@ pub(crate) fn purge_immediately() {
     set_purge_delay(0);
 }
 
-/// Returns freed pages to the OS after 100 ms instead of mimalloc's default of a second.
+/// Returns freed pages to the OS after 100 ms instead of mimalloc's default of four seconds.
 ///
 /// The governor lends memory again as soon as a request has freed it. Under a flood of large requests, a second's worth
 /// of freed pages would add tens of MiB to a master's peak, and no limit accounts for them.
@@ -34,7 +29,9 @@ pub(crate) fn purge_after_short_delay() {
 
 /// Has no effect if `MIMALLOC_PURGE_DELAY` is set in the environment.
 fn set_purge_delay(milliseconds: c_long) {
-    // SAFETY: The signature is the one in `mimalloc.h`. Other threads read the option without a lock, but it is one
-    // aligned word, and mimalloc reads it again for each purge, which is correct with either value.
-    unsafe { mi_option_set_default(PURGE_DELAY_OPTION, milliseconds) }
+    // mimalloc multiplies the delay by the second option, which is 4 by default.
+    for (option, value) in [(mi_option_purge_delay, milliseconds), (mi_option_arena_purge_mult, 1)] {
+        // SAFETY: mimalloc stores an option atomically and reads it again for each purge, which is correct with any value.
+        unsafe { mi_option_set_default(option, value) }
+    }
 }

@@ -10,8 +10,8 @@ use std::{io, thread};
 
 use jiff::Timestamp;
 use nix::time::{ClockId, clock_gettime};
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 use tokio::runtime::{Builder, Runtime};
 
 /// A future that can move to another thread.
@@ -95,7 +95,7 @@ impl Environment for System {
     }
 
     fn random(&self) -> u64 {
-        OsRng.try_next_u64().expect("invariant: the system has a random generator")
+        SysRng.try_next_u64().expect("invariant: the system has a random generator")
     }
 
     fn disk_operation(&self, call: Call<Erased>) -> BoxFuture<io::Result<Erased>> {

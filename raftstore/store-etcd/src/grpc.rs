@@ -4,7 +4,6 @@
 //! decoded without copying, responses are encoded once into an exactly sized buffer, and all ready messages
 //! of a stream are sent in one frame.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
@@ -170,12 +169,9 @@ pub(crate) struct MessageSender {
 
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         match self.get_mut() {
             ResponseBody::Unary { message, done } => Poll::Ready(match message.take() {
                 Some(message) => Some(Ok(Frame::data(message))),
@@ -255,12 +251,12 @@ impl ChargedBody {
 
 impl Body for ChargedBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         if self.is_paced && self.room.is_none() {
             self.room = self.call.room_for_frame();
         }
@@ -391,14 +387,11 @@ mod tests {
     use crate::proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, ResponseHeader};
     use crate::proto::mvccpb;
 
-    fn reader<B: Body<Data = Bytes, Error = Infallible> + Unpin>(
-        body: B,
-        bytes_max: usize,
-    ) -> MessageReader<B> {
+    fn reader<B: Body<Data = Bytes, Error = !> + Unpin>(body: B, bytes_max: usize) -> MessageReader<B> {
         MessageReader::new(body, bytes_max, CallMemory::new(usize::MAX).open(Default::default()))
     }
 
-    fn body(chunks: Vec<Bytes>) -> impl Body<Data = Bytes, Error = Infallible> + Unpin {
+    fn body(chunks: Vec<Bytes>) -> impl Body<Data = Bytes, Error = !> + Unpin {
         StreamBody::new(stream::iter(chunks.into_iter().map(|chunk| Ok(Frame::data(chunk)))))
     }
 

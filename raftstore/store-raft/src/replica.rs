@@ -301,7 +301,7 @@ fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {
         enable_leader_restore: Some(false),
         // openraft would transfer leadership without giving up the leader lease first.
         removed_leader_step_down: StepDownPolicy::Never,
-        backoff: "20ms 40ms ...200ms".to_owned(),
+        backoff: Some("20ms 40ms ...200ms".to_owned()),
         ..openraft::Config::default()
     };
     raft.validate().map_err(|error| StartError::Config(error.to_string()))

@@ -9,6 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{Either, join_all, select};
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::RaftError;
+use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{AsyncRuntime, Raft};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -21,7 +23,7 @@ use crate::config::ReplicaConfig;
 use crate::deadline::unless;
 use crate::election::Election;
 use crate::encoding::raft_types::{Config, StoredMembership};
-use crate::encoding::raft_values::{log_index, voter_sets};
+use crate::encoding::raft_values::{PositionWire, VoteWire, log_index, voter_sets};
 use crate::encoding::rpc;
 use crate::storage::Storage;
 use crate::storage::state_machine::StateMachine;
@@ -215,6 +217,20 @@ impl<E: Env> ReplicaState<E> {
                 .map(|(id, at)| (MemberId(*id), at.as_ref().map_or(LogIndex(0), |at| log_index(at.index))))
                 .collect(),
         }
+    }
+
+    /// Asks openraft to grant `vote` to a candidate whose log ends at `last`.
+    ///
+    /// The promises of `store-election` replace openraft's own leader lease, whose length is fixed. openraft waives its
+    /// lease if the request names this member's current vote. If a new leader changes that in between, the vote is denied.
+    pub(crate) async fn request_vote(
+        &self,
+        vote: VoteWire,
+        last: Option<PositionWire>,
+    ) -> Result<VoteResponse<Config<E>>, RaftError<Config<E>>> {
+        let leadership_transfer_from = Some(self.raft.with_raft_state(|state| *state.vote_ref()).await?);
+        let last_log_id = last.map(PositionWire::log_id);
+        self.raft.vote(VoteRequest { vote: vote.vote(), last_log_id, leadership_transfer_from }).await
     }
 
     /// Awaits a `call` to `leader`, which times out early once that has a successor. A frozen leader never answers.

@@ -96,7 +96,7 @@ impl Exemption {
 /// Parses `[scheme://][user:password@]host[:port]`.
 fn parse_proxy(setting: &'static str, url: &str) -> Result<Intercept, Error> {
     let url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-    match Matcher::builder().all(url).build().intercept(&Uri::from_static("https://any")) {
+    match Matcher::builder().all(url).build_lossy().intercept(&Uri::from_static("https://any")) {
         Some(proxy) if matches!(proxy.uri().scheme_str(), Some("http" | "https" | "socks5" | "socks5h")) => {
             Ok(proxy)
         }

@@ -2,7 +2,6 @@
 
 mod unread;
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -133,8 +132,8 @@ struct Service {
 
 impl hyper::service::Service<Request<Incoming>> for Service {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Map<ResponseFuture, fn(Response<Body>) -> Result<Response<Body>, Infallible>>;
+    type Error = !;
+    type Future = Map<ResponseFuture, fn(Response<Body>) -> Result<Response<Body>, !>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         self.has_request.store(true, Ordering::Relaxed);

@@ -22,7 +22,8 @@ impl Edn {
     /// Returns the value of a keyword in a map.
     pub(crate) fn get(&self, keyword: &str) -> Option<&Edn> {
         let Edn::Map(items) = self else { return None };
-        items.chunks_exact(2).find(|pair| pair[0].atom() == Some(keyword)).map(|pair| &pair[1])
+        let (pairs, _) = items.as_chunks();
+        pairs.iter().find(|[key, _]| key.atom() == Some(keyword)).map(|[_, value]| value)
     }
 
     pub(crate) fn atom(&self) -> Option<&str> {

@@ -46,7 +46,7 @@ async fn play(seed: u64, plan: &Plan, recorder: &Arc<Recorder>) -> Result<()> {
     let evidence = Evidence::start(&context).await?;
     let outcome = tokio::select! {
         outcome = Box::pin(go_through(seed, plan, &context, recording, &evidence)) => outcome,
-        never = Box::pin(evidence.sample(&context)) => match never {},
+        never = Box::pin(evidence.sample(&context)) => never,
     };
     evidence.judge_status(&context);
     outcome

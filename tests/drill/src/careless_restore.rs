@@ -13,7 +13,7 @@ use futures::future::join_all;
 use http::Method;
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use testbed::hosts::name;
 
 use crate::api::{CONFIG_MAPS, config_map};

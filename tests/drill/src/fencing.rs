@@ -18,7 +18,7 @@ use checker::Verdict;
 use client::{ClientTls, Leader};
 use http::Method;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

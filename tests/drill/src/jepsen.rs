@@ -18,7 +18,7 @@ use checker::{Outcome, Span, WatchItem};
 use etcd_client::{Client as Etcd, DeleteOptions};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, sleep};
 use tokio_util::sync::CancellationToken;

@@ -16,7 +16,7 @@ use checker::{Fault, Verdict};
 use futures::future::try_join_all;
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 pub use testbed::Link;
 use testbed::peer_links::PeerLinks;
 use tokio::time::{Instant, sleep};

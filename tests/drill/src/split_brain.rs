@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use checker::{Fault, PodChange, PodEvent, Verdict};
 use client::leader_election::{LEADER_PATH, Leader};
 use http::Method;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use crate::api::{Api, holder};

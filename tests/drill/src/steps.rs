@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use checker::Verdict;
 use client::json::{items, text};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 

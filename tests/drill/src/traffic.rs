@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use http::Method;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::Interval;

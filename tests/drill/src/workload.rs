@@ -7,7 +7,6 @@ mod expectations;
 mod holders;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -210,7 +209,7 @@ impl<'a> Workload<'a> {
         let outcome = tokio::select! {
             // The observers go first, to see the application before the first step.
             biased;
-            never = observers => match never {},
+            never = observers => never,
             outcome = work => outcome,
         };
         let pods = self.pods();
@@ -245,7 +244,7 @@ impl<'a> Workload<'a> {
         }
     }
 
-    async fn sample_holders(&self) -> Infallible {
+    async fn sample_holders(&self) -> ! {
         loop {
             for holders in self.holders.lock().iter_mut() {
                 holders.sample(self.site, self.recorder.now());

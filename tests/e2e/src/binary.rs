@@ -40,10 +40,10 @@ impl Output {
     }
 }
 
-/// Returns the directory of the Cargo profile that built this test, which is at `PROFILE/deps/TEST`.
+/// Returns the directory of the Cargo profile that built this test, which is at `PROFILE/build/PACKAGE/HASH/out/TEST`.
 fn profile_dir() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
-    let dir = own.ancestors().nth(2).map(Path::to_path_buf);
+    let dir = own.ancestors().nth(5).map(Path::to_path_buf);
     dir.ok_or_else(|| anyhow!("{} is not inside a Cargo target directory", own.display()))
 }
 

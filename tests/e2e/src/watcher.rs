@@ -212,7 +212,7 @@ async fn watch_from(api: &Api<ConfigMap>, mut version: String, received: &Mutex<
 
 /// Updates the objects in rotation and records each acknowledged write.
 async fn write(cluster: &Cluster, master: &str, path: &str, round: usize, acknowledged: &mut Vec<Change>) {
-    for number in 0_usize.. {
+    for number in 0..usize::MAX {
         let name = format!("{PREFIX}{master}-{}", number % OBJECTS);
         let object = json!({
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name},

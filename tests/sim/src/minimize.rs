@@ -3,7 +3,6 @@
 //! Leaving out a fault changes the timing of everything after it. The result is therefore small, but not
 //! necessarily the smallest.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::options::SeedOptions;
@@ -40,7 +39,7 @@ pub(crate) fn minimize(
         }
     }
     let (faults, duration) = (schedule::draw(seed, &best), best.fault_duration);
-    let Ok(_) = fewest(faults, |rest| Ok::<_, Infallible>(try_smaller(&mut best, rest, duration)));
+    let Ok(_) = fewest(faults, |rest| Ok::<_, !>(try_smaller(&mut best, rest, duration)));
     best
 }
 

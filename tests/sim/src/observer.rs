@@ -19,7 +19,7 @@ pub(crate) async fn observe(cluster: Cluster) {
     let recorder = &cluster.recorder;
     let mut claims: BTreeMap<MemberId, LeaseClaim> = BTreeMap::new();
     let mut topology = Topology::new();
-    for tick in 0_u64.. {
+    for tick in 0..u64::MAX {
         if tick.is_multiple_of(HASH_EVERY) {
             topology = record_topology(&cluster, &topology);
         }

@@ -4,7 +4,6 @@
 //! It works on raw JSON, so it is compiled once rather than once per kind.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -234,7 +233,7 @@ impl Reflector {
     }
 
     /// Applies watch events and advances `resource_version` until the watch ends.
-    async fn watch(&self, resource_version: &mut String, task: &Task) -> Result<Infallible, ReflectorError> {
+    async fn watch(&self, resource_version: &mut String, task: &Task) -> Result<!, ReflectorError> {
         let mut params = WatchParams::default().timeout(env::rng().u32(WATCH_TIMEOUT_SECONDS));
         params.field_selector.clone_from(&self.collection.fields);
         let request = Request::new(&self.collection.path).watch(&params, resource_version)?;

@@ -1,7 +1,6 @@
 //! Informer tests against a scripted API server.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +42,7 @@ impl Script {
                 let response = script.responses.lock().pop_front();
                 let Some((status, body)) = response else { return std::future::pending().await };
                 let response = Response::builder().status(status).body(Body::from(body.into_bytes()));
-                Ok::<_, Infallible>(response.expect("a response"))
+                Ok::<_, !>(response.expect("a response"))
             }
         });
         Informers::new(kube::Client::new(service, "default"))

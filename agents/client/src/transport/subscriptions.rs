@@ -2,7 +2,6 @@
 //! successor, but the others can, and the successor's connection is open already.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -168,7 +167,7 @@ async fn subscribe(http: Http, master: Uri, heard: Arc<Mutex<Heard>>, changed: A
 }
 
 /// Passes on each announcement. Neither an error nor the plain response of an older master decodes as one.
-async fn read(http: &Http, master: &Uri, announce: impl Fn(Announcement)) -> Result<Infallible, BoxError> {
+async fn read(http: &Http, master: &Uri, announce: impl Fn(Announcement)) -> Result<!, BoxError> {
     let authority = master.authority().ok_or("the master has no URL")?;
     let request = Request::get(format!("https://{authority}{LEADER_PATH}?{WATCH_QUERY}"));
     let response = http.request(request.body(transport::Body::default())?).await?;

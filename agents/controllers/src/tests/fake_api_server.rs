@@ -1,7 +1,6 @@
 //! An in-memory API server whose set of resources can change at run time. The default namespace is `ns`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use serde_json::{Value, json};
 /// The default `timeoutSeconds` of an admission webhook.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Frames = BoxStream<'static, Result<Frame<Bytes>, Infallible>>;
+type Frames = BoxStream<'static, Result<Frame<Bytes>, !>>;
 
 /// A resource as (group, kind). Its version is `v1` and its plural is the lower-case kind plus `s`.
 pub(super) type Kind = (&'static str, &'static str);

@@ -7,8 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use toml::Value;
-use toml::value::Table;
+use toml::{Table, Value};
 
 use crate::config::{CgroupDriver, KubeletConfig, ManagedContainerd};
 use crate::containerd::pause::PAUSE_IMAGE;
@@ -97,8 +96,7 @@ fn render(
     handlers: &[(&str, PathBuf)],
     drop_ins: &[PathBuf],
 ) -> Result<String, KubeletError> {
-    let invalid =
-        |error: &dyn std::error::Error| KubeletError::Containerd(format!("invalid configuration: {error}"));
+    let invalid = |reason: String| KubeletError::Containerd(format!("invalid configuration: {reason}"));
     let mut text = config_toml(config, managed) + &managed.registries.credentials();
     for (name, program) in handlers {
         let table = format!("plugins.\"{CRI_PLUGIN}\".containerd.runtimes.{name}");
@@ -107,12 +105,12 @@ fn render(
             "\n[{table}]\nruntime_type = \"{RUNC_SHIM}\"\n[{table}.options]\nBinaryName = {program}\n"
         );
     }
-    let generated: Value = text.parse().map_err(|error| invalid(&error))?;
+    let generated = parse(&text).map_err(invalid)?;
     let mut merged = generated.clone();
     for path in drop_ins {
         let invalid = |reason: String| KubeletError::DropIn { path: path.clone(), reason };
         let text = fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
-        merge(&mut merged, text.parse::<Value>().map_err(|error| invalid(error.to_string()))?);
+        merge(&mut merged, parse(&text).map_err(invalid)?);
         for keys in FIXED {
             if let Some(fixed) = lookup(&generated, keys)
                 && lookup(&merged, keys) != Some(fixed)
@@ -126,7 +124,14 @@ fn render(
     for (name, runtime) in runtimes.and_then(Value::as_table_mut).into_iter().flatten() {
         complete_handler(runtime, &managed.state_dir.join(name), config.cgroup_driver);
     }
-    Ok(format!("{GENERATED}\n{}", toml::to_string(&merged).map_err(|error| invalid(&error))?))
+    Ok(format!("{GENERATED}\n{}", toml::to_string(&merged).map_err(|error| invalid(error.to_string()))?))
+}
+
+/// Parses a document. An error gives its position, but does not quote the line, which may hold a password.
+fn parse(text: &str) -> Result<Value, String> {
+    toml::from_str(text).map_err(|error| {
+        format!("{}: {}", error.to_string().lines().next().unwrap_or_default(), error.message())
+    })
 }
 
 fn lookup<'a>(root: &'a Value, keys: &[&str]) -> Option<&'a Value> {
@@ -290,7 +295,7 @@ mod tests {
         let mut config = KubeletConfig::new("n", [127, 0, 0, 1].into(), "/r", runtime, server);
         config.cgroup_driver = CgroupDriver::Systemd;
         let text = render(&config, &managed, &[("crun", "/bin/crun".into())], &drop_in_files(&managed))?;
-        Ok(text.parse().expect("valid TOML"))
+        Ok(parse(&text).expect("valid TOML"))
     }
 
     #[test]
@@ -318,5 +323,7 @@ mod tests {
             let error = render_with(&["", text]).expect_err(text).to_string();
             assert!(error.contains("1.toml") && error.contains(reason), "{error}");
         }
+        let error = render_with(&["password = 'hunter2"]).expect_err("an open string").to_string();
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }

@@ -1,6 +1,5 @@
 //! The Registration service on `device-plugins/kubelet.sock`.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -40,7 +39,7 @@ pub(crate) async fn run(manager: Arc<DeviceManager>, dir: PathBuf, task: Task) {
     }
 }
 
-async fn listen(manager: &Arc<DeviceManager>, dir: &Path, task: &Task) -> io::Result<Infallible> {
+async fn listen(manager: &Arc<DeviceManager>, dir: &Path, task: &Task) -> io::Result<!> {
     // The loss of its socket tells a plugin to register again.
     for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
         if entry.file_type()?.is_socket() {
@@ -66,7 +65,7 @@ async fn serve(stream: UnixStream, manager: Arc<DeviceManager>, dir: PathBuf) {
     let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
         let method = method.clone();
         let mut grpc = tonic::server::Grpc::new(ProstCodec::<(), RegisterRequest>::default());
-        async move { Ok::<_, Infallible>(grpc.unary(method, request).await) }
+        async move { Ok::<_, !>(grpc.unary(method, request).await) }
     });
     let (from_plugin, to_plugin) = stream.into_split();
     let (rewritten, to_server) = tokio::io::duplex(4096);
@@ -99,7 +98,7 @@ async fn register(
 ///
 /// A plugin that gives grpc-go a dialer of its own sends the socket's path as `:authority`, for which hyper resets
 /// the stream. The service has only one method, so it needs none of the headers.
-async fn replace_headers(mut from: OwnedReadHalf, mut to: DuplexStream) -> io::Result<Infallible> {
+async fn replace_headers(mut from: OwnedReadHalf, mut to: DuplexStream) -> io::Result<!> {
     const PREFACE_BYTES: u64 = 24;
     const HEADERS: u8 = 1;
     const CONTINUATION: u8 = 9;

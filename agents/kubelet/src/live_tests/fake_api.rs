@@ -1,7 +1,6 @@
 //! A minimal fake API server: objects are stored in memory by path and can be watched.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-type ApiResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type ApiResponse = Response<UnsyncBoxBody<Bytes, !>>;
 
 #[derive(Clone, Default)]
 pub(super) struct Api(Arc<Mutex<State>>);
@@ -37,7 +36,7 @@ impl Api {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let api = api.clone();
-            async move { Ok::<_, Infallible>(api.handle(request).await) }
+            async move { Ok::<_, !>(api.handle(request).await) }
         });
         Arc::new(Informers::new(Client::new(service, "default")))
     }
@@ -172,7 +171,7 @@ impl Api {
         }
         state.watches.push((format!("/{kind}/"), sender));
         let stream = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
-        let stream = futures::StreamExt::map(stream, |bytes| Ok::<_, Infallible>(Frame::data(bytes)));
+        let stream = futures::StreamExt::map(stream, |bytes| Ok::<_, !>(Frame::data(bytes)));
         Response::new(StreamBody::new(stream).boxed_unsync())
     }
 }

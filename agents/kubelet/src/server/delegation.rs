@@ -135,7 +135,6 @@ impl Delegation {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -159,7 +158,7 @@ mod tests {
                     "user": {"username": "prometheus", "groups": ["scrapers"]},
                     "allowed": spec["groups"][0] == "scrapers" && target["subresource"] == "metrics" && target["name"] == "n",
                 }});
-                Ok::<_, Infallible>(http::Response::new(Body::from(status.to_string().into_bytes())))
+                Ok::<_, !>(http::Response::new(Body::from(status.to_string().into_bytes())))
             }
         });
         let delegation = Delegation::new(Client::new(api, "default"), "n".to_owned());

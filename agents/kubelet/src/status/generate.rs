@@ -513,7 +513,7 @@ fn conditions(
             ..PodCondition::default()
         }
     };
-    let completed = Some("PodCompleted").filter(|_| phase == "Succeeded");
+    let completed = (phase == "Succeeded").then_some("PodCompleted");
     let sidecar_names: Vec<&str> = spec
         .init_containers
         .iter()

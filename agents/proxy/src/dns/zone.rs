@@ -117,7 +117,7 @@ impl Zone {
             },
             ["dns-version"] => match kind {
                 RecordType::TXT => {
-                    let version = TXT::new(vec!["1.1.0".to_owned()]);
+                    let version = TXT::try_from("1.1.0".to_owned()).expect("invariant: the text is short");
                     Lookup::Records(vec![record(qname, RData::TXT(version))], Vec::new())
                 }
                 _ => Lookup::Empty,

@@ -4,7 +4,6 @@
 //! clean up when the process dies. The Service rules translate their traffic on whichever node it arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::error::Error;
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -51,7 +50,7 @@ pub(crate) async fn run(
 }
 
 impl Speaker<'_> {
-    async fn speak(&mut self) -> Result<Infallible, Box<dyn Error + Send + Sync>> {
+    async fn speak(&mut self) -> Result<!, Box<dyn Error + Send + Sync>> {
         let (link, subnet) = Links::open(None)?.link_of(self.config.node_ip).await?;
         let arp = Responder::open(&link.name)?;
         let mut ticks = tokio::time::interval(TICK);

@@ -4,7 +4,6 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -125,7 +124,7 @@ struct Supervised<'a> {
 }
 
 impl Supervised<'_> {
-    async fn send_updates(&mut self) -> io::Result<Infallible> {
+    async fn send_updates(&mut self) -> io::Result<!> {
         let mut socket = self.socket.take().ok_or(io::ErrorKind::NotConnected)?;
         send(&mut socket, self.config).await?;
         loop {

@@ -1,7 +1,6 @@
 //! The responder's process.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::net::Ipv4Addr;
@@ -74,7 +73,7 @@ pub fn run() -> Result<(), ProxyError> {
 
 impl Responder {
     /// Applies the worker's updates until its socket is closed.
-    async fn follow(&self, worker: &mut UnixStream) -> io::Result<Infallible> {
+    async fn follow(&self, worker: &mut UnixStream) -> io::Result<!> {
         loop {
             let update: Update = receive(worker).await?;
             for (key, records) in update.records {

@@ -1,7 +1,6 @@
 //! A fake API server that serves lists and watches of the objects a test provides.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -61,7 +60,7 @@ impl FakeApi {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let api = api.clone();
-            async move { Ok::<_, Infallible>(api.respond(&request)) }
+            async move { Ok::<_, !>(api.respond(&request)) }
         });
         in_process::client(service, None)
     }
@@ -70,7 +69,7 @@ impl FakeApi {
         self.state.lock()
     }
 
-    fn respond(&self, request: &Request<Body>) -> Response<UnsyncBoxBody<Bytes, Infallible>> {
+    fn respond(&self, request: &Request<Body>) -> Response<UnsyncBoxBody<Bytes, !>> {
         let path = request.uri().path().replace("/namespaces/default/", "/");
         let query = request.uri().query().unwrap_or_default();
         let parameter = |name: &str| {
@@ -88,11 +87,7 @@ impl FakeApi {
         Response::new(BodyExt::boxed_unsync(StreamBody::new(self.events(path, from))))
     }
 
-    fn events(
-        &self,
-        path: String,
-        from: usize,
-    ) -> BoxStream<'static, Result<http_body::Frame<Bytes>, Infallible>> {
+    fn events(&self, path: String, from: usize) -> BoxStream<'static, Result<http_body::Frame<Bytes>, !>> {
         let state = self.state.clone();
         let steps = stream::unfold((self.revision.subscribe(), from), move |(mut revision, at)| {
             let (state, path) = (state.clone(), path.clone());

@@ -312,7 +312,8 @@ fn canonical_base64(text: &str) -> Option<String> {
 
 fn base64_error(text: &str) -> Option<String> {
     LENIENT_BASE64.decode(text.replace(LINE_BREAKS, "")).err().map(|error| match error {
-        base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _) => {
+        base64::DecodeError::InvalidByte(at, _)
+        | base64::DecodeError::InvalidLastSymbol { offset: at, .. } => {
             format!("illegal base64 data at input byte {at}")
         }
         _ => format!("illegal base64 data at input byte {}", text.len()),

@@ -1,7 +1,6 @@
 //! The `watch` verb: streams events until the client disconnects, the watch times out, the
 //! kind is unregistered or replaced, the member loses its quorum, or the server shuts down.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -238,10 +237,7 @@ fn encode_events(
 ///
 /// Each chunk costs a system call and a wakeup of the client, which is far more than an event does. So a busy watch
 /// sends partial chunks only every [`FLUSH_INTERVAL`], while a quiet one sends each event at once.
-fn batch(
-    lines: impl Stream<Item = Chunk>,
-    account: Arc<Account>,
-) -> impl Stream<Item = Result<Bytes, Infallible>> {
+fn batch(lines: impl Stream<Item = Chunk>, account: Arc<Account>) -> impl Stream<Item = Result<Bytes, !>> {
     // `refilled` is the time at which the watch's token bucket is full again.
     let state = (Box::pin(lines.fuse()), Instant::now(), account);
     stream::unfold(state, |(mut lines, mut refilled, account)| async move {

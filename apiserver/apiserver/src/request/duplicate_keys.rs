@@ -18,15 +18,15 @@ pub(crate) fn find(body: &[u8]) -> Vec<String> {
     let events = Parser::new_from_str(std::str::from_utf8(body).unwrap_or_default()).map_while(Result::ok);
     for (event, span) in events {
         let (scalar, started) = match event {
-            Event::Scalar(text, ..) => (Some(text), None),
-            Event::Alias(_) => (None, None),
-            Event::SequenceStart(..) => (None, Some(None)),
-            Event::MappingStart(..) => (None, Some(Some((HashSet::new(), true)))),
-            Event::SequenceEnd | Event::MappingEnd => {
+            Event::Scalar { value: text, .. } => (Some(text), None),
+            Event::Alias { .. } => (None, None),
+            Event::SequenceStart { .. } => (None, Some(None)),
+            Event::MappingStart { .. } => (None, Some(Some((HashSet::new(), true)))),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 open.pop();
                 continue;
             }
-            Event::DocumentEnd => break,
+            Event::DocumentEnd { .. } => break,
             _ => continue,
         };
         if let Some(Some((keys, is_key))) = open.last_mut() {

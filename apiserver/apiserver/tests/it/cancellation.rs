@@ -5,7 +5,6 @@
 //! seat and its namespace has a quota, so a leaked seat or lock would block the next write.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -223,7 +222,7 @@ impl Cluster {
             gate.pass().await;
             rest
         });
-        let body = Body::from_stream(stream::iter([start]).chain(rest).map(Ok::<_, Infallible>));
+        let body = Body::from_stream(stream::iter([start]).chain(rest).map(Ok::<_, !>));
         let media_type =
             if write.method == Method::PATCH { "application/json-patch+json" } else { "application/json" };
         let request = Request::builder()

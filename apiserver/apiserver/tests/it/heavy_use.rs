@@ -1,6 +1,5 @@
 //! Heavy but honest use is queued and served, where `overload` shows that hostile use is bounded.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -32,7 +31,7 @@ async fn post_slowly(mut client: InProcess, path: &str, body: String, interval: 
         body.as_bytes().chunks(body.len().div_ceil(10)).map(Bytes::copy_from_slice).collect();
     let pieces = stream::iter(pieces).then(move |piece| async move {
         sleep(interval).await;
-        Ok::<_, Infallible>(piece)
+        Ok::<_, !>(piece)
     });
     let Ok(response) =
         client.call(Request::post(path).body(Body::from_stream(pieces)).expect("a request")).await;

@@ -1,6 +1,5 @@
 //! Test harness: an HTTPS server that plays a webhook or an extension API server.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -71,7 +70,7 @@ impl HttpsServer {
                     async move {
                         let (parts, body) = request.into_parts();
                         let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-                        Ok::<_, Infallible>(handler(Request::from_parts(parts, body)).await)
+                        Ok::<_, !>(handler(Request::from_parts(parts, body)).await)
                     }
                 });
                 connections.spawn(async move {

@@ -39,7 +39,7 @@ impl NodeDialer for Echo {
     }
 }
 
-fn respond(mut request: Request<hyper::body::Incoming>) -> Result<Response<Body>, std::convert::Infallible> {
+fn respond(mut request: Request<hyper::body::Incoming>) -> Result<Response<Body>, !> {
     assert_eq!(request.headers().get("authorization"), None);
     if request.method() == Method::CONNECT {
         return Ok(tunnel(request));

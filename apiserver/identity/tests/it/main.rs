@@ -4,7 +4,6 @@ mod oidc;
 mod webhooks;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -85,7 +84,7 @@ impl Server {
 async fn respond(
     state: Arc<Mutex<State>>,
     request: http::Request<hyper::body::Incoming>,
-) -> Result<http::Response<Full<Bytes>>, Infallible> {
+) -> Result<http::Response<Full<Bytes>>, !> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await.expect("a body").to_bytes();
     let mut state = state.lock();

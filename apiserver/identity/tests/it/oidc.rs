@@ -108,7 +108,8 @@ async fn flags_accept_dex_tokens_and_reject_forgeries() {
 
     let payload = URL_SAFE_NO_PAD.encode(with(&claims, "email", json!("root@example.com")).to_string());
     let parts: Vec<&str> = token.split('.').collect();
-    let symmetric = jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(b"AQAB"));
+    let secret = EncodingKey::from_secret(b"AQAB").expect("a secret that is not empty");
+    let symmetric = jsonwebtoken::encode(&Header::default(), &claims, &secret);
     for (token, reason) in [
         (signer.sign(&with(&claims, "aud", json!(["other"]))), "expected audience"),
         (signer.sign(&with(&claims, "exp", json!(at(-1).as_second()))), "expired"),

@@ -5,9 +5,10 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::str::FromStr;
 
+use age_core::primitives::{bech32_decode, bech32_encode};
 use anyhow::{Context, Result, ensure};
 use aws_lc_rs::agreement::{self, PrivateKey, UnparsedPublicKey, X25519};
-use bech32::{FromBase32, ToBase32, Variant};
+use bech32::Hrp;
 use registry::encryption::RootKey;
 use serde_json::{Value, json};
 
@@ -18,8 +19,8 @@ pub const STORE_KEY: &str = "/xebec/recovery-key";
 /// The file in the PKI directory that holds the first recipient of a cluster, until a master has stored it.
 const FILE: &str = "recovery-key.pub";
 /// The Bech32 prefixes of the two halves, as `age-keygen` writes them.
-const IDENTITY_PREFIX: &str = "age-secret-key-";
-const RECIPIENT_PREFIX: &str = "age";
+const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");
+const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
 /// Where a service leaves the key. It is in memory, so it is on no disk and in no backup.
 pub const SERVICE_FILE: &str = "/run/xebec/recovery-key";
 
@@ -56,7 +57,7 @@ impl RecoveryKey {
     }
 
     fn encode(&self) -> String {
-        to_bech32(IDENTITY_PREFIX, &self.0).to_uppercase()
+        bech32_encode(IDENTITY_PREFIX, &self.0).to_uppercase()
     }
 
     pub(super) fn to_age(&self) -> age::x25519::Identity {
@@ -114,17 +115,10 @@ impl RecoveryKey {
     }
 }
 
-fn to_bech32(prefix: &str, key: &[u8; 32]) -> String {
-    bech32::encode(prefix, key.to_base32(), Variant::Bech32).expect("invariant: the prefix is valid")
-}
-
-fn parse_bech32(prefix: &str, text: &str) -> Option<[u8; 32]> {
-    match bech32::decode(text) {
-        Ok((found, data, Variant::Bech32)) if found == prefix => {
-            Vec::<u8>::from_base32(&data).ok()?.try_into().ok()
-        }
-        _ => None,
-    }
+fn parse_bech32(prefix: Hrp, text: &str) -> Option<[u8; 32]> {
+    let check_prefix = |found| if found == prefix { Ok(()) } else { Err(()) };
+    let key = bech32_decode(text, drop, check_prefix, |_, bytes| Ok(bytes.collect::<Vec<u8>>()));
+    key.ok()?.try_into().ok()
 }
 
 fn parse_hex(text: &str) -> Option<[u8; 32]> {
@@ -137,7 +131,7 @@ impl FromStr for RecoveryKey {
     /// Finds the key in `text`, which may be the whole announcement.
     fn from_str(text: &str) -> Result<RecoveryKey> {
         let key = text.split_whitespace().find_map(|word| parse_bech32(IDENTITY_PREFIX, word));
-        key.map(RecoveryKey).context("expected AGE-SECRET-KEY-1 and 58 more characters")
+        key.map(RecoveryKey).context("expected AGE-SECRET-KEY-1 and 58 more characters (X25519)")
     }
 }
 
@@ -147,8 +141,11 @@ impl Recipient {
         hex::encode(&self.0[..4])
     }
 
+    #[expect(deprecated, reason = "the recovery keys of existing clusters are X25519 keys")]
     pub(super) fn to_age(self) -> age::x25519::Recipient {
-        to_bech32(RECIPIENT_PREFIX, &self.0).parse().expect("invariant: any 32 bytes are an age recipient")
+        bech32_encode(RECIPIENT_PREFIX, &self.0)
+            .parse()
+            .expect("invariant: any 32 bytes are an age recipient")
     }
 
     /// Makes this the first recipient of the cluster whose PKI directory is `pki`.
@@ -172,7 +169,8 @@ impl FromStr for Recipient {
 
     fn from_str(text: &str) -> Result<Recipient> {
         let key = parse_hex(text.trim()).or_else(|| parse_bech32(RECIPIENT_PREFIX, text.trim()));
-        let key = key.context("the public recovery key must be an age recipient or 64 hexadecimal digits")?;
+        let key =
+            key.context("the public recovery key must be an X25519 age recipient or 64 hexadecimal digits")?;
         // Anyone could decrypt what is encrypted to a point of low order, and the `age` crate panics on one.
         ensure!(RecoveryKey([1; 32]).agree(&key).is_some(), "invalid X25519 public key");
         Ok(Recipient(key))
@@ -195,5 +193,15 @@ mod tests {
         }
         assert!("0".repeat(64).parse::<Recipient>().is_err(), "a point of low order");
         Ok(())
+    }
+
+    #[test]
+    fn post_quantum_keys_are_refused() {
+        let identity = bech32_encode(Hrp::parse_unchecked("age-secret-key-pq-"), &[1; 32]).to_uppercase();
+        let error = identity.parse::<RecoveryKey>().expect_err("not an X25519 identity");
+        assert!(error.to_string().contains("X25519"), "{error}");
+        let recipient = bech32_encode(Hrp::parse_unchecked("age1pq"), &[1; 1216]);
+        let error = recipient.parse::<Recipient>().expect_err("not an X25519 recipient");
+        assert!(error.to_string().contains("X25519"), "{error}");
     }
 }

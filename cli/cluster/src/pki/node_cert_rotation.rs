@@ -5,7 +5,6 @@
 //! through a CertificateSigningRequest (CSR) made with the node's own credentials. Both are also renewed when
 //! another CA starts to sign. For a certificate that the masters no longer accept, see [`node_renewal`].
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -160,9 +159,9 @@ impl CertificateRotator<'_> {
 
     /// Records the node's key on its Node, and renews the certificate if the masters reject it. [`Self::rotate`] installs
     /// the result. Never returns.
-    pub async fn stay_admitted(&self) -> Infallible {
+    pub async fn stay_admitted(&self) -> ! {
         if self.is_colocated {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         let task = self.health.register(ADMISSION_JOB);
         let mut confirmed: Option<(String, Instant)> = None;

@@ -1,6 +1,5 @@
 //! Hands what only kubectl can do over to it: kustomize, Go templates, `debug`, plugins and rare flags.
 
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::PermissionsExt;
@@ -77,7 +76,7 @@ pub(super) fn hand_over(feature: &str, arguments: &[OsString]) -> anyhow::Error 
     error
 }
 
-fn execute(feature: &str, mut arguments: Vec<OsString>) -> Result<Infallible> {
+fn execute(feature: &str, mut arguments: Vec<OsString>) -> Result<!> {
     let program = find(&arguments).with_context(|| {
         format!(
             "{feature} needs kubectl, which is not installed; put it in PATH and run the same command again"

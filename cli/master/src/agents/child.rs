@@ -1,7 +1,6 @@
 //! The controller process: the scheduler and all controllers on one thread. The upstream counterparts are
 //! kube-scheduler and kube-controller-manager.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -163,7 +162,7 @@ async fn send_heartbeats(
     informers: &Health,
     queues: &QueueGroup,
     apply: impl Fn(View),
-) -> Result<Infallible> {
+) -> Result<!> {
     let mut seen = View::default();
     loop {
         let backlog = queues.backlog();
@@ -186,7 +185,7 @@ fn first_failure(informers: &Health) -> Option<String> {
 }
 
 /// Sends this process's metrics to the master whenever `scrapes` changes.
-async fn report_metrics(master: transport::Client, mut scrapes: watch::Receiver<u64>) -> Result<Infallible> {
+async fn report_metrics(master: transport::Client, mut scrapes: watch::Receiver<u64>) -> Result<!> {
     loop {
         scrapes.changed().await?;
         post(&master, protocol::METRICS, metrics::encode().into_bytes()).await?;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::executor::block_on;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use store_api::{
     Command, CommandOutcome, Compare, CompareTarget, Comparison, KeyRange, LogIndex, Op, Operand, Range,
     Relation, Revision, StoreLeaseId, Term, Txn, WatchRequest, WriteError,

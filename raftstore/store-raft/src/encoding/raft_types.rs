@@ -4,7 +4,7 @@ use std::fmt::{self, Display, Formatter};
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use openraft::impls::{BoxedErrorSource, InlineBatch, OneshotResponder};
+use openraft::impls::{BoxedErrorSource, ChangeMembers, InlineBatch, OneshotResponder};
 use openraft::vote::leader_id_std;
 use openraft::{EntryPayload, LogId, OptionalSend, RaftTypeConfig};
 use store_api::Member;
@@ -22,12 +22,12 @@ pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub(crate) type CommittedLeaderId = leader_id_std::CommittedLeaderId<u64>;
 pub(crate) type RaftVote = openraft::impls::Vote<LeaderId>;
 pub(crate) type RaftLogId = LogId<CommittedLeaderId>;
-pub(crate) type Payload = EntryPayload<Proposal, u64, Peer>;
+pub(crate) type Payload = EntryPayload<Proposal, Membership>;
 pub(crate) type Entry = openraft::impls::Entry<CommittedLeaderId, Payload>;
 pub(crate) type Membership = openraft::Membership<u64, Peer>;
-pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Peer>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Peer>;
-pub(crate) type Snapshot<D> = openraft::Snapshot<CommittedLeaderId, u64, Peer, D>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
+pub(crate) type Snapshot<D> = openraft::Snapshot<CommittedLeaderId, Membership, D>;
 
 impl<R: Runtime> RaftTypeConfig for TypeConfig<R> {
     type D = Proposal;
@@ -37,6 +37,8 @@ impl<R: Runtime> RaftTypeConfig for TypeConfig<R> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = RaftVote;
+    type Membership = Membership;
+    type MembershipEdit = ChangeMembers<u64, Peer>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = R;

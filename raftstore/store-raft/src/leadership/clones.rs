@@ -119,7 +119,7 @@ impl<E: Env> CloneDetector<E> {
             Standing::Refused => {
                 let _ = self
                     .deferrals
-                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+                    .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             }
             Standing::Unknown if !self.may_campaign() => {
                 let me = self.leadership.state.config.member.id;

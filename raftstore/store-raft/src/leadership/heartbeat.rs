@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use openraft::raft::VoteRequest;
 use store_api::{LogIndex, MemberId, Term};
 use store_election::{Action, Addressee, Answer, Ballot, Refusal, Situation, TimeoutOverride, Voters};
 use store_env::{BootInstant, Env, PeerCallError, PeerMethod, PeerNet};
@@ -16,7 +15,7 @@ use store_probes::{Mutant, Probe};
 
 use crate::election::HeartbeatAnswer;
 use crate::encoding::raft_types::Peer;
-use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
+use crate::encoding::raft_values::{VoteWire, log_index};
 use crate::encoding::rpc::{self, Heartbeat, Poll, Verdict, millis};
 use crate::leadership::clones::CloneDetector;
 use crate::leadership::status::Leadership;
@@ -234,9 +233,8 @@ async fn campaign<E: Env>(leadership: &Leadership<E>) {
             return;
         }
         // Nobody took over after this leader gave up. openraft lets it step down only by voting in a later term.
-        let vote = VoteWire { term: Term(term.0 + 1), member: MemberId(0), committed: false }.vote();
-        let last_log_id = last_position(&state.storage.log).map(PositionWire::log_id);
-        state.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer: true }).await.ok();
+        let vote = VoteWire { term: Term(term.0 + 1), member: MemberId(0), committed: false };
+        state.request_vote(vote, last_position(&state.storage.log)).await.ok();
     }
     state.raft.trigger().elect(false).await.ok();
 }

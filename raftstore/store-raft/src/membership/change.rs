@@ -14,7 +14,9 @@ use store_env::{Env, PeerCallError, PeerMethod, PeerNet};
 use store_probes::Probe;
 
 use crate::deadline::{Deadline, RETRY_DELAY};
-use crate::encoding::raft_types::{CommittedLeaderId, Config, Peer, RaftLogId};
+use crate::encoding::raft_types::{
+    CommittedLeaderId, Config, Membership, Payload, Peer, RaftLogId, StoredMembership,
+};
 use crate::encoding::raft_values::log_index;
 use crate::encoding::rpc::{self, MembershipCall, MembershipReply, ReadIndexReply};
 use crate::leadership::status::{Leadership, UNREACHABLE_AFTER};
@@ -26,6 +28,9 @@ use crate::state::ReplicaState;
 
 /// Interval between two attempts to complete the membership, and the timeout of each.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// openraft's result of a membership change.
+type Changed<E> = Result<(), RaftError<Config<E>, ClientWriteError<Config<E>>>>;
 
 /// Forwards membership changes to the leader, and validates and applies them as the leader.
 pub(crate) struct MembershipChanger<E: Env> {
@@ -145,13 +150,15 @@ impl<E: Env> MembershipChanger<E> {
             return false;
         }
         let was_interrupted = named.is_empty();
-        // Any change leaves the joint configuration. The names must come from the term that writes them.
+        // The names must come from the term that writes them.
         let leader = CommittedLeaderId::new(term.0);
         let unchanged = [
             Precondition::CommittedLeaderId { committed_leader_id: leader },
             Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() },
         ];
-        let change = state.raft.change_membership_if(ChangeMembers::SetNodes(named), false, unchanged);
+        let leave_joint = ChangeMembers::ReplaceAllVoters(voters.last().cloned().unwrap_or_default());
+        let change = ChangeMembers::Batch(vec![ChangeMembers::SetNodes(named), leave_joint]);
+        let change = state.raft.change_membership_if(change, false, unchanged);
         match Deadline::<E>::after(state.scaled(FINISH_TIMEOUT)).limit(change).await {
             Some(Ok(_)) if was_interrupted => {
                 Probe::JointConfigCompleted.hit();
@@ -219,7 +226,7 @@ impl<E: Env> MembershipChanger<E> {
                 if let Some(rejected) = self.check_quorum(&voters, &after).await {
                     return rejected;
                 }
-                ChangeMembers::AddVoterIds([id.0].into())
+                ChangeMembers::ReplaceAllVoters(after.iter().map(|voter| voter.0).collect())
             }
             MembershipCall::Remove(id) if voters.contains(id) => {
                 let after = voters.iter().filter(|voter| *voter != id).copied().collect();
@@ -233,15 +240,29 @@ impl<E: Env> MembershipChanger<E> {
                     }
                     return MembershipReply::NotLeader;
                 }
-                ChangeMembers::RemoveVoters([id.0].into())
+                ChangeMembers::ReplaceAllVoters(after.iter().map(|voter| voter.0).collect())
             }
             MembershipCall::Remove(id) => ChangeMembers::RemoveNodes([id.0].into()),
         };
-        let retain = !matches!(call, MembershipCall::Remove(_));
-        // Another leader may have named an incarnation since `latest` was read.
-        let unchanged = [Precondition::LastMembershipLogId { last_membership_log_id: *latest.log_id() }];
-        let changed = self.state.raft.change_membership_if(change, retain, unchanged).await;
-        to_reply::<E>(changed.map(drop), self.state.membership().log_id() != latest.log_id())
+        let changed = self.commit(&latest, change).await;
+        to_reply::<E>(changed, self.state.membership().log_id() != latest.log_id())
+    }
+
+    /// Commits `change`, unless another leader has replaced the membership `latest`, for example to name an incarnation.
+    ///
+    /// A change of the voters passes through a joint configuration. openraft would skip that if only one voter
+    /// changes, but the arguments for leases and reads assume it.
+    #[expect(clippy::result_large_err, reason = "the error is openraft's, and changes are rare")]
+    async fn commit(&self, latest: &StoredMembership, change: ChangeMembers<u64, Peer>) -> Changed<E> {
+        let follows = |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
+        let (raft, mut previous) = (&self.state.raft, *latest.log_id());
+        if let ChangeMembers::ReplaceAllVoters(voters) = &change {
+            let nodes = latest.nodes().map(|(id, peer)| (*id, peer.clone())).collect::<BTreeMap<_, _>>();
+            let joint = Membership::new(vec![latest.voter_ids().collect(), voters.clone()], nodes)
+                .expect("invariant: every voter is a member");
+            previous = Some(raft.append_membership(joint, Payload::Blank, follows(previous)).await?.log_id);
+        }
+        raft.change_membership_if(change, false, follows(previous)).await.map(drop)
     }
 
     /// Returns `reply`, which was read from the membership at `log_id`, if a quorum confirms that it is current.
@@ -291,10 +312,7 @@ impl<E: Env> MembershipChanger<E> {
 
 /// Converts openraft's result. `has_begun` is whether the log may hold the first of the change's two steps,
 /// which the next leader would complete.
-fn to_reply<E: Env>(
-    changed: Result<(), RaftError<Config<E>, ClientWriteError<Config<E>>>>,
-    has_begun: bool,
-) -> MembershipReply {
+fn to_reply<E: Env>(changed: Changed<E>, has_begun: bool) -> MembershipReply {
     match changed {
         Ok(()) => MembershipReply::Done,
         Err(error) if has_begun => MembershipReply::Unknown(error.to_string()),

@@ -2,15 +2,18 @@
 
 use std::path::Path;
 
+use openraft::RaftLogReader;
 use store_api::{ChangeError, MemberId};
 use store_env::{Disk, DiskFile, Env, OpenMode};
 
 use super::Cluster;
 use super::cluster::{WAIT, get, member, put, retry_change};
+use crate::encoding::raft_types::Payload;
 use crate::encoding::raft_values::log_index;
 use crate::encoding::rpc::{MembershipCall, MembershipReply};
 use crate::error::StartError;
 use crate::replica::Replica;
+use crate::storage::log_store::LogStore;
 
 impl Cluster {
     /// Starts a member on an empty directory, adds it as a learner and promotes it.
@@ -59,6 +62,25 @@ async fn cluster_grows_to_five_members_and_shrinks_to_one() {
     cluster.voters(3, 1).await;
     assert_eq!(get(&cluster.handle(3), "k").await.as_deref(), Some("without 2"));
     assert_eq!(cluster.remove(3, 3).await, Err(ChangeError::LastVoter(MemberId(3))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_change_of_voters_passes_through_a_joint_configuration() {
+    let mut cluster = Cluster::start(3).await;
+    put(&cluster.handle(1), "k", "v").await.expect("write");
+    cluster.grow(4).await;
+    retry_change(async || cluster.remove(1, 4).await).await;
+    get(&cluster.handle(1), "k").await;
+
+    let mut log = LogStore::new(cluster.replica(1).components.state.storage.log.clone(), Default::default());
+    let mut sizes: Vec<Vec<usize>> = Vec::new();
+    for entry in log.try_get_log_entries(..).await.expect("read") {
+        if let Payload::Membership(membership) = entry.payload {
+            sizes.push(membership.get_joint_config().iter().map(|voters| voters.len()).collect());
+        }
+    }
+    sizes.dedup();
+    assert!(sizes.ends_with(&[vec![3], vec![3, 4], vec![4], vec![4, 3], vec![3]]), "{sizes:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

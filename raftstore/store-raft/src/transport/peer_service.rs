@@ -7,9 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use openraft::AsyncRuntime;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest};
 use store_api::{Member, MemberId, Term};
 use store_election::Addressee;
 use store_env::{Env, PeerCallError, PeerMethod, PeerService};
@@ -214,6 +212,7 @@ async fn append<E: Env>(
     let committed = call.committed.filter(|committed| committed.term <= call.vote.term);
     let positions: Vec<_> =
         call.previous.into_iter().chain(call.entries.iter().map(|entry| entry.at)).collect();
+    let last = positions.last().copied();
     check_leader(replica, call.to, call.vote, positions.into_iter()).await?;
     if call.is_pipelined {
         // A gap would make the leader start over from an earlier entry.
@@ -232,10 +231,10 @@ async fn append<E: Env>(
     let response =
         replica.state.raft.append_entries(request).await.map_err(|error| refused(error.to_string()))?;
     Ok(match response {
-        AppendEntriesResponse::Success => AppendReply::Success,
-        AppendEntriesResponse::PartialSuccess(_) => return Err(refused("only some entries were appended")),
-        AppendEntriesResponse::Conflict => AppendReply::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => AppendReply::HigherVote(VoteWire::of(&vote)),
+        Ok(accepted) if accepted == last.map(PositionWire::log_id) => AppendReply::Success,
+        Ok(_) => return Err(refused("only some entries were appended")),
+        Err(AppendError::Conflict { .. }) => AppendReply::Conflict,
+        Err(AppendError::HigherVote(vote)) => AppendReply::HigherVote(VoteWire::of(&vote)),
     })
 }
 
@@ -250,13 +249,8 @@ async fn vote<E: Env>(
         .election
         .admit_candidate(replica.state.env.now(), &call)
         .map_err(|refusal| refused(format!("member cannot vote: {refusal}")))?;
-    // The flag turns off openraft's own leader lease, whose length is fixed.
-    let request = VoteRequest {
-        vote: call.vote.vote(),
-        last_log_id: call.last.map(PositionWire::log_id),
-        leadership_transfer: true,
-    };
-    let response = replica.state.raft.vote(request).await.map_err(|error| refused(error.to_string()))?;
+    let response =
+        replica.state.request_vote(call.vote, call.last).await.map_err(|error| refused(error.to_string()))?;
     Ok(VoteReply {
         vote: VoteWire::of(&response.vote),
         granted: response.vote_granted,

@@ -15,7 +15,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -153,7 +153,7 @@ impl<E: Env> RaftClient<E> {
         &self,
         rpc: AppendEntriesRequest<Config<E>>,
         is_pipelined: bool,
-    ) -> Result<AppendEntriesResponse<Config<E>>, PeerCallError> {
+    ) -> Result<AppendResult<Config<E>>, PeerCallError> {
         let timeout = self.timeout(!rpc.entries.is_empty());
         let vote = VoteWire::of(&rpc.vote);
         let append = Append {
@@ -169,14 +169,16 @@ impl<E: Env> RaftClient<E> {
             replied => replied?,
         };
         Ok(match reply {
-            AppendReply::Success => AppendEntriesResponse::Success,
+            AppendReply::Success => Ok(rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id)),
             AppendReply::Conflict => {
+                let previous = append
+                    .previous
+                    .ok_or_else(|| rpc::refused("the follower rejected the start of the log"))?;
                 // A follower can lose entries that it had not synced when it named them.
-                let previous = append.previous.map_or(LogIndex(0), |previous| previous.index);
-                self.shared_prefix.lock().take_if(|shared| previous <= *shared);
-                AppendEntriesResponse::Conflict
+                self.shared_prefix.lock().take_if(|shared| previous.index <= *shared);
+                Err(AppendError::Conflict { log_id: previous.log_id(), hint: None })
             }
-            AppendReply::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.vote()),
+            AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.vote())),
         })
     }
 
@@ -205,10 +207,8 @@ impl<E: Env> RaftClient<E> {
                 if is_pipelined {
                     Probe::AppendPipelined.hit();
                 }
-                let previous = request.prev_log_id;
-                let last = request.entries.last().map(|entry| entry.log_id).or(previous);
                 let is_probe = std::mem::take(&mut is_first);
-                let sent = previous.map_or(LogIndex(0), |previous| log_index(previous.index));
+                let sent = request.prev_log_id.map_or(LogIndex(0), |previous| log_index(previous.index));
                 let needs_snapshot = !is_probe && self.is_too_far_behind(sent, &mut first_missed_snapshot);
                 let bytes = payload_bytes::<E>(&request);
                 bytes_in_flight += bytes;
@@ -220,7 +220,7 @@ impl<E: Env> RaftClient<E> {
                     } else {
                         self.append(request, is_pipelined).await
                     };
-                    (bytes, response.map(|response| response.into_stream_result(previous, last)))
+                    (bytes, response)
                 });
             }
             let Some((bytes, result)) = ready!(in_flight.poll_next_unpin(context)) else {
@@ -386,7 +386,7 @@ fn payload_bytes<E: Env>(request: &AppendEntriesRequest<Config<E>>) -> usize {
 }
 
 /// The result of one request in an append stream.
-type Appended<E> = Result<StreamAppendResult<Config<E>>, RPCError<Config<E>>>;
+type Appended<E> = Result<AppendResult<Config<E>>, RPCError<Config<E>>>;
 
 impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
     type SnapshotData = SnapshotData;
@@ -417,7 +417,7 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
         &mut self,
         rpc: AppendEntriesRequest<Config<E>>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Config<E>>, RPCError<Config<E>>> {
+    ) -> Appended<E> {
         self.append(rpc, false).await.map_err(|error| self.append_failed(error))
     }
 
@@ -430,7 +430,7 @@ impl<E: Env> RaftNetworkV2<Config<E>> for RaftClient<E> {
             to: self.peer.addressee(),
             vote: VoteWire::of(&rpc.vote),
             last: rpc.last_log_id.as_ref().map(PositionWire::of),
-            transfer: rpc.leadership_transfer,
+            transfer: rpc.leadership_transfer_from.is_some(),
         };
         let timeout = option.hard_ttl();
         let reply: VoteReply = self

@@ -146,7 +146,7 @@ async fn install<E: Env>(
             entries: Vec::new(),
             leader_commit: end,
         };
-        if state.raft.append_entries(commit).await.is_ok_and(|response| response.is_success()) {
+        if state.raft.append_entries(commit).await.is_ok_and(|response| response.is_ok()) {
             return acknowledge(state, vote).await;
         }
     }

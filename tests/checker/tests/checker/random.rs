@@ -4,7 +4,7 @@ use checker::{
     Action, Condition, History, Kv, Operation, Outcome, Span, Verdict, WatchEvent, WatchItem, WatchLog,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 use crate::build::{delete_write, set};

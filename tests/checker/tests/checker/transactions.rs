@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use checker::{Status, Step, Transaction};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::import::{check, edn};
 

@@ -1,7 +1,6 @@
 //! Collects the evidence for the rules that hold throughout a run, and hands it to the checker.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -43,11 +42,11 @@ impl Evidence {
     }
 
     /// Keeps running `xebec status` and looking for the virtual IP.
-    pub(super) async fn sample(&self, context: &Context) -> Infallible {
+    pub(super) async fn sample(&self, context: &Context) -> ! {
         tokio::join!(self.sample_status(context), self.sample_virtual_ip(context)).0
     }
 
-    async fn sample_status(&self, context: &Context) -> Infallible {
+    async fn sample_status(&self, context: &Context) -> ! {
         let mut previous = Health::Healthy;
         loop {
             sleep(STATUS_INTERVAL).await;
@@ -71,7 +70,7 @@ impl Evidence {
         }
     }
 
-    async fn sample_virtual_ip(&self, context: &Context) -> Infallible {
+    async fn sample_virtual_ip(&self, context: &Context) -> ! {
         loop {
             sleep(VIRTUAL_IP_INTERVAL).await;
             for host in net::virtual_ip_holders() {

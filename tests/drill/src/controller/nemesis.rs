@@ -1,7 +1,6 @@
 //! Carries out the faults that outlast a request, one at a time. Each ends once the controller is back at work, so the
 //! wait for a Lease does not count against any deadline.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -26,7 +25,7 @@ const RECONNECT_WAIT: Duration = Duration::from_secs(60);
 /// The time for a new replica to open its watches. It may never need some that its predecessor had.
 const WATCHES_WAIT: Duration = Duration::from_secs(2);
 
-pub(super) async fn run(bed: &Testbed<'_>) -> Result<Infallible> {
+pub(super) async fn run(bed: &Testbed<'_>) -> Result<!> {
     loop {
         sleep(POLL).await;
         let Some(lasting) = bed.state().lasting.clone() else { continue };

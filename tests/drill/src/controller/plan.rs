@@ -9,7 +9,7 @@ use std::str::FromStr;
 use checker::controllers::{Author, Request, Trace};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::names::{self, UnknownName};
 
@@ -325,7 +325,7 @@ impl Planner<'_> {
         for site in sites.into_iter().cycle().skip(covered).take(count) {
             faults.extend(self.choose(focus, site, &mut random));
         }
-        for nemesis in nemeses.choose_multiple(&mut random, MIXED) {
+        for nemesis in nemeses.sample(&mut random, MIXED) {
             if let Some(site) = self.sites(*nemesis).choose(&mut random) {
                 faults.extend(self.choose(*nemesis, *site, &mut random));
             }

@@ -3,7 +3,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -121,7 +120,7 @@ impl<'a> Testbed<'a> {
     }
 
     /// Samples the processes, and replaces the newest replica when it exits, as a kubelet would.
-    pub(super) async fn supervise(&self) -> Result<Infallible> {
+    pub(super) async fn supervise(&self) -> Result<!> {
         let mut backoff = RESTART_BACKOFF;
         loop {
             let from = self.recorder.now();

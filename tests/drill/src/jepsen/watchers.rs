@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use checker::{LeaseClaim, Span, WatchEvent, WatchItem, WatchLog};
 use etcd_client::{Client as Etcd, EventType, WatchOptions};
-use rand::Rng;
+use rand::RngExt;
 
 use super::client::{Client, attempt, revision};
 use crate::recorder::{Recorder, member_id};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use checker::{Action, Fault, Kv, Outcome, Span, Status, Step, StoreLease, Tenure, Transaction, Write};
 use etcd_client::{Compare, CompareOp, LockOptions, PutOptions, Txn, TxnOp, TxnOpResponse};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use testbed::Link;
 use testbed::peer_links::PeerLinks;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use checker::Verdict;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use testbed::peer_links::Bandwidth;
 use tokio::time::{Instant, sleep, timeout};
 

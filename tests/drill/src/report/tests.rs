@@ -6,7 +6,7 @@ use checker::{
     Action, Health, LeaseClaim, Operation, Outcome, ProbeSample, StateChange, Subject, Tenure, Write,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

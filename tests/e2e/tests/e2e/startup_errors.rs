@@ -307,11 +307,13 @@ fn without_cri(dir: &Path) -> Result<(ChildGuard, PathBuf)> {
 
 /// Runs a worker in a mount namespace from which the containerd binary has been removed.
 fn without_program(host: &WorkerHost) -> Result<Output> {
-    let upper = host.dir.path().join("usr-bin");
-    fs::create_dir_all(upper.join("upper"))?;
-    fs::create_dir_all(upper.join("work"))?;
-    let script = "mount -t overlay overlay -o lowerdir=/usr/bin,upperdir=$0/upper,workdir=$0/work /usr/bin\n\
-                  rm -f /usr/bin/containerd /usr/local/bin/containerd\nexec \"$@\"";
+    let upper = host.dir.path().join("overlays");
+    let script = r#"for bin in /usr/bin /usr/local/bin; do
+            mkdir -p $0$bin/upper $0$bin/work
+            mount -t overlay overlay -o lowerdir=$bin,upperdir=$0$bin/upper,workdir=$0$bin/work $bin
+            rm -f $bin/containerd
+        done
+        exec "$@""#;
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-ec", script])
         .arg(&upper)

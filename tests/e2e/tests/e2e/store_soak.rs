@@ -64,7 +64,7 @@ async fn put(
     acknowledged: Arc<AtomicU64>,
 ) {
     let mut ticks = period.map(tokio::time::interval);
-    for round in 0_u64.. {
+    for round in 0..u64::MAX {
         for key in (number..KEYS).step_by(clients) {
             if let Some(ticks) = &mut ticks {
                 ticks.tick().await;

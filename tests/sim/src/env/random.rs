@@ -1,9 +1,8 @@
 //! A small seeded random number generator, so that a run depends only on its seed.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
-use rand_core::TryRng;
+use rand::TryRng;
 
 /// A SplitMix64 generator. Each consumer derives its own named stream from the seed, so that an extra draw in
 /// one place does not affect the others.
@@ -70,17 +69,17 @@ impl SimRng {
 }
 
 impl TryRng for SimRng {
-    type Error = Infallible;
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         Ok((self.next() >> 32) as u32)
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         Ok(self.next())
     }
 
-    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), !> {
         for chunk in out.chunks_mut(8) {
             let bytes = self.next().to_le_bytes();
             chunk.copy_from_slice(&bytes[..chunk.len()]);

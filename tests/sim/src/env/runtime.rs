@@ -148,6 +148,14 @@ impl Instant for SimInstant {
         let executor = Executor::current();
         SimInstant(INSTANT_BASE + executor.clock(executor.tag()).reading_at(executor.now()))
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<SimInstant> {
+        self.0.checked_add(nanoseconds(duration)).map(SimInstant)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<SimInstant> {
+        self.0.checked_sub(nanoseconds(duration)).map(SimInstant)
+    }
 }
 
 impl Add<Duration> for SimInstant {

@@ -1,6 +1,5 @@
 //! The cache against a scripted master, in paused time.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use tokio::time::sleep;
 
 use super::*;
 
-type Lines = UnboundedSender<Result<Frame<Bytes>, Infallible>>;
+type Lines = UnboundedSender<Result<Frame<Bytes>, !>>;
 
 /// A master on which all names refer to the same object.
 #[derive(Default)]

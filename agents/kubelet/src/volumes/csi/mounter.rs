@@ -73,8 +73,8 @@ impl Record {
 
     /// Returns the volume's directory outside of any pod, relative to the root directory.
     fn node_dir(&self) -> PathBuf {
-        let hash = Sha256::digest(&self.volume_handle);
-        format!("{NODE_VOLUMES_DIR}/{}/{hash:x}", self.driver_name).into()
+        let hash = hex::encode(Sha256::digest(&self.volume_handle));
+        format!("{NODE_VOLUMES_DIR}/{}/{hash}", self.driver_name).into()
     }
 
     fn staging_dir(&self) -> PathBuf {

@@ -48,9 +48,10 @@ impl Source {
 
     pub(crate) fn inline(pod: &Pod, name: &str, source: &CSIVolumeSource) -> Source {
         let secret = source.node_publish_secret_ref.as_ref();
+        let hash = hex::encode(Sha256::digest(pod.uid().unwrap_or_default() + name));
         let csi = CSIPersistentVolumeSource {
             driver: source.driver.clone(),
-            volume_handle: format!("csi-{:x}", Sha256::digest(pod.uid().unwrap_or_default() + name)),
+            volume_handle: format!("csi-{hash}"),
             fs_type: source.fs_type.clone(),
             volume_attributes: source.volume_attributes.clone(),
             node_publish_secret_ref: secret.map(|secret| SecretReference {

@@ -7,7 +7,7 @@
 //! This cannot commit anything. Only entries of earlier terms are skipped, and Raft never commits those by counting
 //! replicas. The first entry that is sent still passes the follower's consistency check.
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use store_api::{LogIndex, Term};
 use store_env::{Env, PeerCallError, PeerMethod};
 use store_probes::Probe;
@@ -23,7 +23,7 @@ impl<E: Env> RaftClient<E> {
     pub(super) async fn probe(
         &self,
         mut request: AppendEntriesRequest<Config<E>>,
-    ) -> Result<AppendEntriesResponse<Config<E>>, PeerCallError> {
+    ) -> Result<AppendResult<Config<E>>, PeerCallError> {
         let term = VoteWire::of(&request.vote).term;
         let is_earlier = |entry: &Entry| PositionWire::of(&entry.log_id).term < term;
         if !request.entries.first().is_some_and(is_earlier) {
@@ -38,13 +38,13 @@ impl<E: Env> RaftClient<E> {
             request.prev_log_id = Some(last_known.log_id);
         }
         if request.entries.is_empty() {
-            return Ok(AppendEntriesResponse::Success);
+            return Ok(Ok(request.prev_log_id));
         }
         if request.prev_log_id.is_some_and(|previous| log_index(previous.index) > shared) {
             // The follower probably lacks the previous entry, and would discard the payload.
             let empty = AppendEntriesRequest { entries: Vec::new(), ..request };
             let response = self.append(empty, false).await?;
-            if !response.is_success() {
+            if response.is_err() {
                 return Ok(response);
             }
         }

@@ -1,6 +1,5 @@
 //! An HTTPS server in the test process that plays webhooks, extension API servers and identity providers.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -51,7 +50,7 @@ impl Backend {
                         let (parts, body) = request.into_parts();
                         let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
                         let response = respond(&parts, &serde_json::from_slice(&body).unwrap_or_default());
-                        Ok::<_, Infallible>(Response::new(Full::<Bytes>::from(response.to_string())))
+                        Ok::<_, !>(Response::new(Full::<Bytes>::from(response.to_string())))
                     });
                     let stream = TokioIo::new(acceptor.accept(stream).await.ok()?);
                     http1::Builder::new().serve_connection(stream, service).await.ok()

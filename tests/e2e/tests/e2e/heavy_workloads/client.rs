@@ -1,6 +1,5 @@
 //! A client that never retries, and whose caller sets the pace of both bodies.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ use tokio_rustls::client::TlsStream;
 
 pub(super) const JSON: &str = "application/json";
 
-pub(super) type Body = UnsyncBoxBody<Bytes, Infallible>;
+pub(super) type Body = UnsyncBoxBody<Bytes, !>;
 
 /// One identity at one server. Its connections end with the runtime at the latest.
 #[derive(Clone)]
