@@ -7,7 +7,7 @@
 
 module github.com/cert-manager/cert-manager/add-ons
 
-go 1.26.0
+go 1.27.0
 
 replace (
 	bitbucket.org/bertimus9/systemstat => bitbucket.org/bertimus9/systemstat v0.5.0
@@ -226,6 +226,7 @@ require (
 	github.com/cert-manager/cert-manager v1.21.3
 	github.com/emicklei/go-restful/v3 v3.13.0
 	github.com/spf13/pflag v1.0.10
+	k8s.io/api v0.37.3
 	k8s.io/apimachinery v0.37.3
 	k8s.io/client-go v0.37.3
 	k8s.io/component-base v0.37.3
@@ -326,7 +327,6 @@ require (
 	gopkg.in/evanphx/json-patch.v4 v4.13.0 // indirect
 	gopkg.in/inf.v0 v0.9.1 // indirect
 	gopkg.in/natefinch/lumberjack.v2 v2.2.1 // indirect
-	k8s.io/api v0.37.3 // indirect
 	k8s.io/apiextensions-apiserver v0.37.0 // indirect
 	k8s.io/apiserver v0.37.3 // indirect
 	k8s.io/klog/v2 v2.140.0 // indirect
@@ -343,3 +343,5 @@ require (
 	sigs.k8s.io/yaml v1.6.0 // indirect
 	software.sslmate.com/src/go-pkcs12 v0.7.2 // indirect
 )
+
+godebug default=go1.26

@@ -3,6 +3,8 @@
 
 module cilium
 
-go 1.26.6
+go 1.27.0
 
 require github.com/cilium/cilium v1.20.5
+
+godebug default=go1.26

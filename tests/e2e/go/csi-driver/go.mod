@@ -4,7 +4,7 @@
 
 module csi-driver
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/container-storage-interface/spec v1.12.0
@@ -19,3 +19,5 @@ require (
 	golang.org/x/text v0.40.0 // indirect
 	google.golang.org/genproto/googleapis/rpc v0.0.0-20260526163538-3dc84a4a5aaa // indirect
 )
+
+godebug default=go1.26

@@ -7,7 +7,7 @@
 
 module csi-sidecars
 
-go 1.26.0
+go 1.27.0
 
 replace (
 	bitbucket.org/bertimus9/systemstat => bitbucket.org/bertimus9/systemstat v0.5.0
@@ -340,3 +340,5 @@ require (
 	sigs.k8s.io/structured-merge-diff/v6 v6.4.2 // indirect
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
+
+godebug default=go1.26

@@ -6,7 +6,7 @@
 
 module etcd
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/stretchr/testify v1.11.1
@@ -95,3 +95,5 @@ require (
 	k8s.io/utils v0.0.0-20260108192941-914a6e750570 // indirect
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
+
+godebug default=go1.26

@@ -4,7 +4,7 @@
 
 module kubectl-1.35
 
-go 1.25.0
+go 1.27.0
 
 require (
 	github.com/coreos/go-systemd/v22 v22.7.0
@@ -112,3 +112,5 @@ require (
 	sigs.k8s.io/structured-merge-diff/v6 v6.3.0 // indirect
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
+
+godebug default=go1.25

@@ -3,6 +3,8 @@
 
 module kuberay
 
-go 1.26.0
+go 1.27.0
 
 require github.com/ray-project/kuberay/ray-operator v1.7.0
+
+godebug default=go1.26

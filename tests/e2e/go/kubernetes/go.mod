@@ -4,7 +4,7 @@
 
 module kubernetes
 
-go 1.26.0
+go 1.27.0
 
 replace (
 	k8s.io/api => k8s.io/api v0.37.3
@@ -165,3 +165,5 @@ require (
 	sigs.k8s.io/structured-merge-diff/v6 v6.4.2 // indirect
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
+
+godebug default=go1.26

@@ -3,6 +3,8 @@
 
 module metrics-server
 
-go 1.24.12
+go 1.27.0
 
 require sigs.k8s.io/metrics-server v0.8.1
+
+godebug default=go1.24

@@ -3,6 +3,8 @@
 
 module opa
 
-go 1.26.0
+go 1.27.0
 
 require github.com/open-policy-agent/opa v1.22.4
+
+godebug default=go1.26
