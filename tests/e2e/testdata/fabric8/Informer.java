@@ -5,7 +5,7 @@ import io.fabric8.kubernetes.client.informers.ResourceEventHandler;
 /** Prints the changes to the ConfigMap `watched`, as an informer with the default settings delivers them. */
 public class Informer implements ResourceEventHandler<ConfigMap> {
   public void onAdd(ConfigMap added) {
-    System.out.println("event: " + added.getData().get("value"));
+    IO.println("event: " + added.getData().get("value"));
   }
 
   public void onUpdate(ConfigMap old, ConfigMap updated) {
@@ -13,11 +13,11 @@ public class Informer implements ResourceEventHandler<ConfigMap> {
   }
 
   public void onDelete(ConfigMap deleted, boolean wasMissed) {
-    System.out.println(wasMissed ? "event: missed" : "event: deleted");
+    IO.println(wasMissed ? "event: missed" : "event: deleted");
   }
 
-  public static void main(String[] args) {
+  void main() {
     var client = new KubernetesClientBuilder().build();
-    client.configMaps().withName("watched").inform(new Informer()).stopped().toCompletableFuture().join();
+    client.configMaps().withName("watched").inform(this).stopped().toCompletableFuture().join();
   }
 }
