@@ -1,7 +1,11 @@
 // Adds two offsets in seconds to the wall clock of this process: the one in the file DIR/<pid>, and the one in
 // DIR/common if the command line contains any of the strings in PATTERNS. The compiler's arguments define both macros.
+//
+// `xebec jepsen` compiles this file on the host that it runs on. The packages support distributions whose `cc` is
+// GCC 11 or 12, so it uses only the part of C23 that those have: no `nullptr`, and `bool` from its header.
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <stdbool.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/mman.h>
@@ -20,18 +24,18 @@ static volatile long long *map(int file) {
     return mapped == MAP_FAILED ? NULL : mapped;
 }
 
-static int is_selected(void) {
+static bool is_selected() {
     static const char *const patterns[] = {PATTERNS};
     static char line[65536];
     int file = open("/proc/self/cmdline", O_RDONLY | O_CLOEXEC);
     long bytes = file < 0 ? 0 : read(file, line, sizeof line);
     if (file >= 0) close(file);
     for (unsigned each = 0; each < sizeof patterns / sizeof *patterns; each++)
-        if (bytes >= 0 && memmem(line, bytes, patterns[each], strlen(patterns[each]))) return 1;
-    return 0;
+        if (bytes >= 0 && memmem(line, bytes, patterns[each], strlen(patterns[each]))) return true;
+    return false;
 }
 
-__attribute__((constructor)) static void map_offsets(void) {
+[[gnu::constructor]] static void map_offsets() {
     if (is_selected()) common = map(open(DIR "/common", O_RDONLY | O_CLOEXEC));
     char path[4096];
     snprintf(path, sizeof path, "%s/%d", DIR, getpid());
@@ -41,7 +45,7 @@ __attribute__((constructor)) static void map_offsets(void) {
     else close(file);
 }
 
-static long long offset(void) {
+static long long offset() {
     return (own ? *own : 0) + (common ? *common : 0);
 }
 

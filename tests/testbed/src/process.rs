@@ -67,8 +67,9 @@ pub(crate) fn log_tail(log: &Path, lines: usize) -> String {
 pub fn compile_library(library: &Path, code: &str, flags: &[String]) -> Result<()> {
     let source = library.with_extension("c");
     fs::write(&source, code)?;
-    let status =
-        Command::new("cc").args(flags).args(["-shared", "-fPIC", "-o"]).arg(library).arg(&source).status();
+    // This runs on users' hosts, and GCC before 14 knows C23 only as `c2x`.
+    let options = ["-std=c2x", "-shared", "-fPIC", "-o"];
+    let status = Command::new("cc").args(flags).args(options).arg(library).arg(&source).status();
     let status = status.context("failed to start cc: install the gcc package")?;
     ensure!(status.success(), "failed to compile {}", source.display());
     Ok(())
