@@ -9,6 +9,8 @@ XEBEC = $(CARGO_TARGET_DIR)/$(PROFILE)/xebec
 # The architectures of `make package`.
 ARCHITECTURES ?= amd64 arm64
 KUBECTL := $(CARGO_TARGET_DIR)/kubectl
+# The virtual environment with the Python libraries of tests/e2e/requirements.txt.
+VENV := $(CARGO_TARGET_DIR)/venv
 
 # Parts of the names of the scenarios that `make scenarios` runs; empty means all.
 FILTER ?=
@@ -56,7 +58,7 @@ ENSURE_XEBEC = { [ -x $(XEBEC) ] || $(MAKE) build >&2; }
 
 # Installs missing packages, builds, starts a cluster and waits until it is ready.
 up: build
-	@$(XEBEC) up --dir $(DIR) --detach --kubectl "$$(tests/e2e/scripts/kubectl $(KUBECTL) user)" $(UP_FLAGS)
+	@$(XEBEC) up --dir $(DIR) --detach --kubectl "$$(python3 -B tests/e2e/scripts/kubectl $(KUBECTL) user)" $(UP_FLAGS)
 
 # Stops the cluster and deletes its data.
 down:
@@ -172,20 +174,27 @@ cluster-mutants:
 	cargo run --locked --profile cluster-mutants -p xebec --features mutants -- \
 	  sim cluster --seed $(or $(SEED),$$(date +%s)000) --seeds 500 --find-mutants $(MUTANTS)
 
+# Creates the virtual environment again if the requirements have changed, or its interpreter has been removed.
+.PHONY: venv
+venv: build
+	@[ -x $(VENV)/bin/python3 ] && cat .python-version tests/e2e/requirements.txt | cmp -s - $(VENV)/installed || { \
+	  python3 -m venv --clear $(VENV) && $(VENV)/bin/python3 -m pip install --quiet -r tests/e2e/requirements.txt && \
+	  cat .python-version tests/e2e/requirements.txt >$(VENV)/installed; }
+
 # Compares responses with those of a real kube-apiserver. SEED repeats a run; reports go to target/api-diff/.
-api-diff: build
+api-diff: build venv
 	@.ci/packages api-diff
 	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kube-apiserver etcd
-	$(SANDBOX) /usr/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
+	$(SANDBOX) $(VENV)/bin/python3 -B tests/e2e/api-diff/main.py --xebec $(XEBEC) --upstream $(CARGO_TARGET_DIR)/upstream/bin \
 	  --dir $(CARGO_TARGET_DIR)/api-diff $(if $(SEED),--seed $(SEED))
 
 # Runs the same pods under our kubelet and upstream's, and compares what they get. Reports go to target/kubelet-diff/.
 .PHONY: kubelet-diff
-kubelet-diff: build
+kubelet-diff: build venv
 	@.ci/packages test && .ci/packages api-diff
 	tests/e2e/scripts/upstream $(CARGO_TARGET_DIR)/upstream kubelet
 	tests/e2e/scripts/containerd-2 $(CARGO_TARGET_DIR)/containerd-2
-	PATH=$(CARGO_TARGET_DIR)/containerd-2/bin:$$PATH tests/e2e/scripts/sandbox /usr/bin/python3 -B tests/e2e/kubelet-diff/main.py \
+	PATH=$(CARGO_TARGET_DIR)/containerd-2/bin:$$PATH tests/e2e/scripts/sandbox $(VENV)/bin/python3 -B tests/e2e/kubelet-diff/main.py \
 	  --xebec $(XEBEC) --kubelet $(CARGO_TARGET_DIR)/upstream/bin/kubelet --dir $(CARGO_TARGET_DIR)/kubelet-diff
 
 # Compares CEL with kube-apiserver's, on cel-spec's conformance data and on expressions generated from SEED.

@@ -12,8 +12,9 @@ from common import REPOSITORY, Failure, argument_parser, output, replace_process
 
 BUILD = ["gcc", "libc6-dev", "make", "pkg-config", "protobuf-compiler", "libprotobuf-dev", "libmnl-dev", "libnftnl-dev"]
 RUN = BUILD + ["containerd", "runc", "containernetworking-plugins", "busybox-static"]
+# The scenarios run Debian's ufw and firewalld, which need Debian's own Python. Our scripts do not use it.
 TEST = RUN + ["age", "docker-registry", "curl", "ca-certificates", "iproute2", "nftables", "iptables", "procps",
-              "e2fsprogs", "strace", "openssl"]
+              "e2fsprogs", "strace", "openssl", "python3"]
 GUEST = ["qemu-system-x86", "kmod", "cpio"]
 PACKAGING = ["help2man", "dpkg-dev", "rpm"]
 PURPOSES = {
@@ -21,13 +22,12 @@ PURPOSES = {
     "run": RUN,
     "test": TEST,
     "acceptance": TEST + PACKAGING + GUEST + ["chromium", "chromium-driver", "mmdebstrap", "systemd-container",
-                                              "maven", "openjdk-17-jdk-headless", "git", "postgresql-client",
-                                              "gnuplot-nox"],
+                                              "git", "postgresql-client", "gnuplot-nox"],
     "conformance": TEST + ["nginx-light", "bind9-dnsutils", "netcat-openbsd"],
     "cgroup-v2": TEST + GUEST,
     "package": BUILD + PACKAGING,
     "fuzz": BUILD + ["g++"],
-    "api-diff": BUILD + ["openssl", "python3-yaml"],
+    "api-diff": BUILD + ["openssl"],
 }
 CROSS_COMPILERS = {"amd64": "gcc-x86-64-linux-gnu", "arm64": "gcc-aarch64-linux-gnu"}
 SUDO = [] if os.geteuid() == 0 else ["sudo"]
@@ -92,7 +92,8 @@ def main():
     if not shutil.which("cargo"):
         sys.exit("xebec: cargo not found: install it with rustup (https://rustup.rs) and try again")
     if not shutil.which("apt-get"):
-        replace_process(REPOSITORY / ".ci/other-packages", "/etc/os-release", *wanted)
+        # The script's first line needs `env -S`, which Alpine's BusyBox lacks.
+        replace_process(sys.executable, "-B", REPOSITORY / ".ci/other-packages", "/etc/os-release", *wanted)
 
     missing = [package for package in wanted if not is_installed(package)]
     if not missing:

@@ -26,6 +26,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      # The builds of actions/setup-python are for the runner's Ubuntu, not for this container's older C library.
+      - uses: astral-sh/setup-uv@v7
+      - name: Install the Python of .python-version
+        run: uv venv "$RUNNER_TEMP/python" && echo "$RUNNER_TEMP/python/bin" >>"$GITHUB_PATH"
       - run: make package ARCHITECTURES=${{ matrix.architecture }}
       - name: Check that the tag names this version
         if: github.ref_type == 'tag'

@@ -24,8 +24,8 @@ INVOCATIONS_MIN = 200
 # The share of invocations that must agree.
 TARGETS = {"xebec": 0.95, "xebec without kubectl": 0.90}
 TIMEOUT_SECONDS = 300
-# The only programs in PATH, so that the host's kubectl stays out of reach.
-TOOLS = "awk base64 cat cmp curl cut diff find grep head mkdir openssl python3 rm sed seq sh sleep sort tail tr wc xargs".split()
+# The only programs in PATH besides Python, so that the host's kubectl stays out of reach.
+TOOLS = "awk base64 cat cmp curl cut diff find grep head mkdir openssl rm sed seq sh sleep sort tail tr wc xargs".split()
 
 # What differs between two runs of kubectl itself.
 VOLATILE = [
@@ -64,6 +64,7 @@ class Client:
         tools.mkdir()
         for tool in TOOLS:
             (tools / tool).symlink_to(shutil.which(tool, path=os.defpath))
+        (tools / "python3").symlink_to(sys.executable)
         if has_kubectl:
             (tools / "kubectl").symlink_to(options.kubectl)
         self.environment = {

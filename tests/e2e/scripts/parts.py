@@ -34,7 +34,7 @@ SCENARIO_FILES = {
     "security": f"{DOCS}/SECURITY.md",
     "single_writer": f"{DOCS}/guide/drills.md",
 }
-SCENARIO_NEEDS = {"cli": "root chromedriver", "disaster": "root micromamba", "ecosystem": "root micromamba mvn"}
+SCENARIO_NEEDS = {"cli": "root chromedriver", "disaster": "root micromamba", "ecosystem": "root micromamba mvn java"}
 
 # Ginkgo label filters. Each test of `make e2e` matches exactly one.
 E2E_SHARES = {
@@ -180,9 +180,9 @@ def upstream_parts():
     # This target calls make again, which does not inherit --assume-old and would build a binary that nothing uses.
     guest = f"{MAKE} e2e-guest MAKE='make --assume-old=build'"
     return [
-        Part("api-diff", f"{MAKE} api-diff SEED=", "api-diff go/kubernetes", needs=""),
+        Part("api-diff", f"{MAKE} api-diff SEED=", "api-diff requirements.txt go/kubernetes", needs=""),
         Part("cel-diff", f"{MAKE} cel-diff SEED=", "testdata/cel-oracle go/kubernetes", needs="", lines=20),
-        Part("kubelet-diff", f"{MAKE} kubelet-diff", "kubelet-diff go/kubernetes", lines=20),
+        Part("kubelet-diff", f"{MAKE} kubelet-diff", "kubelet-diff requirements.txt go/kubernetes", lines=20),
         Part("envtest-suites", '"$SCRIPTS/envtest" "$XEBEC" "$TARGET" suites', "scripts/envtest go/envtest go/kuberay",
              needs="", lines=None),
         Part("conformance", f"{MAKE} conformance", suite, build=build),
