@@ -65,9 +65,10 @@ down:
 	@[ ! -e $(DIR)/registry ] || tests/e2e/scripts/registry stop $(DIR)/registry
 	@if [ -e $(DIR) ]; then $(ENSURE_XEBEC) && $(XEBEC) down --dir $(DIR) --purge; fi
 
+# With `--workspace`, each dependency has the same features as in `make test`, which then reuses this build.
 build:
 	@.ci/packages run
-	$(BUILD_ENV) cargo build --profile $(PROFILE) --locked -p xebec
+	$(BUILD_ENV) cargo build --profile $(PROFILE) --locked --workspace --bin xebec
 
 # The fully optimized binary, which packages, acceptance and benchmarks use unless PROFILE is on the command line.
 release package acceptance bench-envtest bench-etcd bench-cross-check bench-outages bench-overload bench-scale bench-upstream: PROFILE = release
