@@ -242,7 +242,7 @@ pub(super) async fn create_deployment(client: &Client, name: &str, replicas: usi
 
 /// Connects as the node `name`, with a certificate that the administrator approves.
 async fn connect(client: &Client, name: &str, cluster: &Cluster) -> Result<Connection> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "system:nodes");

@@ -68,8 +68,8 @@ impl Identity {
         let mut ca = CertificateParams::default();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.distinguished_name.push(DnType::CommonName, "xebec-bench-ca");
-        let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
-        let key = KeyPair::generate()?;
+        let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let addresses: Vec<String> = peers.iter().map(|peer| peer.ip().to_string()).collect();
         let certificate = CertificateParams::new(addresses)?.signed_by(&key, &ca)?;
         Ok(Identity { ca: ca.pem(), certificate: certificate.pem(), key: key.serialize_pem() })

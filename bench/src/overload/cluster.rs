@@ -10,7 +10,10 @@ use endpoints::status::{STATUS_PATH, Status};
 use http::{HeaderValue, Uri};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
+    PKCS_ECDSA_P256_SHA256,
+};
 use serde_json::{Value, from_value, json};
 use tempfile::TempDir;
 use testbed::block_on;
@@ -117,7 +120,7 @@ impl Cluster {
         let (pki, logs) = (self.dir.join("pki"), self.dir.join("logs"));
         fs::create_dir_all(&pki)?;
         fs::create_dir_all(&logs)?;
-        let (key, mut ca) = (KeyPair::generate()?, CertificateParams::default());
+        let (key, mut ca) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, CertificateParams::default());
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         fs::write(pki.join("ca.crt"), ca.self_signed(&key)?.pem())?;
         fs::write(pki.join("ca.key"), key.serialize_pem())?;
@@ -166,7 +169,10 @@ impl Cluster {
     fn issue(&self, user: &str, group: &str) -> Result<(String, String)> {
         let issuer =
             Issuer::from_ca_cert_pem(&self.pem("ca.crt")?, KeyPair::from_pem(&self.pem("ca.key")?)?)?;
-        let (key, mut params) = (KeyPair::generate()?, CertificateParams::new(["127.0.0.1".to_owned()])?);
+        let (key, mut params) = (
+            KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?,
+            CertificateParams::new(["127.0.0.1".to_owned()])?,
+        );
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::OrganizationName, group);
         params.distinguished_name.push(DnType::CommonName, user);

@@ -141,7 +141,7 @@ impl Api {
 
 fn config(store: &Store) -> Result<ApiServerConfig> {
     let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-    let token_key = KeyPair::generate()?.serialize_pem();
+    let token_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
     Ok(ApiServerConfig {
         has_local_path: true,
         listeners: Vec::new(),

@@ -99,7 +99,7 @@ impl Api {
     async fn start_adjusted(store: StoreHandle, adjust: impl FnOnce(&mut ApiServerConfig)) -> Api {
         let CertifiedKey { cert, signing_key } =
             rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
-        let token_key = KeyPair::generate().expect("a key").serialize_pem();
+        let token_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key").serialize_pem();
         let catalog = SharedCatalog::default();
         let mut config = ApiServerConfig {
             has_local_path: true,

@@ -43,7 +43,7 @@ fn bootstrap(text: &str) -> BootstrapToken {
 }
 
 async fn authenticate(secret: Option<Value>, credentials: Credentials<'_>) -> Result<UserInfo, String> {
-    let key = rcgen::KeyPair::generate().expect("a key").serialize_pem();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key").serialize_pem();
     let signer = TokenSigner::from_pem(key.as_bytes(), ISSUER, Vec::new()).expect("a signer");
     let stored = secret.map(|s| ("secrets/kube-system/bootstrap-token-abcdef".to_owned(), s));
     let objects = Arc::new(Objects(HashMap::from_iter(stored)));

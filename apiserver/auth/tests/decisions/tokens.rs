@@ -35,7 +35,8 @@ pub(crate) fn at(seconds: i64) -> Timestamp {
 }
 
 fn signer() -> TokenSigner {
-    let key = rcgen::KeyPair::generate().expect("a P-256 key").serialize_pem();
+    let key =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a P-256 key").serialize_pem();
     TokenSigner::from_pem(key.as_bytes(), ISSUER, Vec::new()).expect("a signer")
 }
 

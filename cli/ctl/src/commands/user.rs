@@ -92,7 +92,7 @@ impl User {
             probe.with_context(|| format!("failed to write {}", file.display()))?;
         }
         api.get(&format!("/apis/{RBAC}/v1/clusterroles/{}", create.role)).await?;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = create.sign(&api, &key).await?;
         create.bind(&api, namespace).await?;
 

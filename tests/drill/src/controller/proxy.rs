@@ -357,10 +357,10 @@ fn certificates() -> Result<(String, Arc<ServerConfig>)> {
     ca.distinguished_name.push(DnType::CommonName, "xebec-jepsen-ca");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
+    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?;
     let mut leaf = CertificateParams::new([Ipv4Addr::LOCALHOST.to_string()])?;
     leaf.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let chain = vec![leaf.signed_by(&key, &ca)?.der().clone()];
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()?
