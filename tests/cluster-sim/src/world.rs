@@ -100,6 +100,7 @@ fn run_events<T: 'static, F: Future<Output = T> + 'static>(
     });
     while operator.is_running() {
         ensure!(events::run_next(), "deadlock after {:?}: every process waits, and no timer is set", now());
+        process::wake_runnable();
         ensure!(
             !system_calls::is_real_disk_full(),
             "the temporary directory is full; free space, or set TMPDIR"

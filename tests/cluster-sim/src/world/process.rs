@@ -1,7 +1,8 @@
 //! A simulated process: a single-threaded tokio runtime that runs only when the world steps it.
 //!
 //! A runtime with nothing to do calls `epoll_wait` with the time until its next timer. That call ends the step and
-//! schedules the next. Whoever wakes one of its tasks writes to its `eventfd`, which schedules a step too.
+//! schedules the next. Waking one of its tasks schedules a step too. tokio signals that through its `eventfd` only while
+//! the runtime waits for I/O, so between steps the world looks at the runtime's queue instead.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,7 +11,8 @@ use std::mem::ManuallyDrop;
 use std::ops::Range;
 use std::os::fd::RawFd;
 use std::panic::AssertUnwindSafe;
-use std::task::{Poll, Waker};
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -93,6 +95,30 @@ struct Program {
     main: FuturesUnordered<LocalBoxFuture<'static, String>>,
     /// Created in the first step.
     runtime: Option<Runtime>,
+    /// Whether [`wake_runnable`] has woken the process since its last step.
+    is_woken: bool,
+}
+
+/// Wakes a process's main function, which is not in the runtime's queue.
+struct MainWaker(Process, Waker);
+
+impl Wake for MainWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.wake();
+        self.1.wake_by_ref();
+    }
+}
+
+/// Schedules a step for each process that has a task to run.
+pub(super) fn wake_runnable() {
+    PROGRAMS.with(|programs| {
+        for (pid, program) in programs.borrow_mut().iter_mut().filter(|(_, program)| !program.is_woken) {
+            if program.runtime.as_ref().is_some_and(|runtime| runtime.metrics().global_queue_depth() > 0) {
+                program.is_woken = true;
+                PROCESSES.lock()[(pid - FIRST_PID) as usize].wake();
+            }
+        }
+    });
 }
 
 impl Host {
@@ -133,7 +159,8 @@ impl Process {
             Ok(Err(error)) => format!("exit code 1: {error:#}"),
             Err(_) => "exit code 101".to_owned(),
         });
-        let program = Program { main: FuturesUnordered::from_iter([main.boxed_local()]), runtime: None };
+        let main = FuturesUnordered::from_iter([main.boxed_local()]);
+        let program = Program { main, runtime: None, is_woken: false };
         PROGRAMS.with(|programs| programs.borrow_mut().insert(pid, program));
         PROCESSES.lock().push(process.clone());
         process.wake();
@@ -311,7 +338,7 @@ impl Process {
         if let Err(busy_until) = self.host().take_cpu() {
             return self.step_after(busy_until);
         }
-        let mut program = self.take_program();
+        let mut program = Program { is_woken: false, ..self.take_program() };
         self.0.schedule.lock().step = Some(Step::default());
         let exit = self.enter(|| self.run_until_idle(&mut program));
         PROGRAMS.with(|programs| programs.borrow_mut().insert(self.pid(), program));
@@ -332,7 +359,8 @@ impl Process {
                 }
                 step.waker = Some(context.waker().clone());
             }
-            program.main.poll_next_unpin(context)
+            let waker = Waker::from(Arc::new(MainWaker(self.clone(), context.waker().clone())));
+            program.main.poll_next_unpin(&mut Context::from_waker(&waker))
         }))
     }
 
@@ -373,7 +401,7 @@ impl Process {
 
     /// Drops all tasks, which closes their files and sockets.
     fn release(&self) {
-        let Program { main, runtime: Some(runtime) } = self.take_program() else { return };
+        let Program { main, runtime: Some(runtime), .. } = self.take_program() else { return };
         let context = runtime.enter();
         drop(main);
         drop(context);
