@@ -133,40 +133,6 @@ impl Display for PercentileStats {
     }
 }
 
-/// A text summary of several histograms, one per line.
-#[derive(Clone, Debug)]
-pub struct AsciiChart<T = ()> {
-    rows: Vec<(String, Histogram<T>)>,
-}
-
-impl<T> AsciiChart<T> {
-    /// Creates an empty chart.
-    pub fn new() -> AsciiChart<T> {
-        AsciiChart { rows: Vec::new() }
-    }
-
-    /// Adds a row to the chart.
-    #[must_use]
-    pub fn add(mut self, name: &str, histogram: Histogram<T>) -> AsciiChart<T> {
-        self.rows.push((name.to_owned(), histogram));
-        self
-    }
-}
-
-impl<T> Default for AsciiChart<T> {
-    fn default() -> AsciiChart<T> {
-        AsciiChart::new()
-    }
-}
-
-impl<T> Display for AsciiChart<T> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        self.rows
-            .iter()
-            .try_for_each(|(name, histogram)| writeln!(f, "{name}: {}", histogram.percentile_stats()))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -195,7 +161,6 @@ mod tests {
         histogram.record_n(100, 1);
         let stats = histogram.percentile_stats();
         assert_eq!((stats.samples, stats.p1, stats.p50, stats.p99), (100, 1, 48, 96));
-        let chart = AsciiChart::new().add("batches", histogram).to_string();
-        assert_eq!(chart, "batches: 100 samples, p50 48, p90 80, p99 96, p99.9 96\n");
+        assert_eq!(stats.to_string(), "100 samples, p50 48, p90 80, p99 96, p99.9 96");
     }
 }

@@ -42,7 +42,7 @@ pub(crate) fn termination_message(container: &Container, exit_code: i32) -> Opti
     let from = lines.len().saturating_sub(LOG_FALLBACK_LINES_MAX);
     let text = lines[from..].concat();
     let cut = text.len().saturating_sub(LOG_FALLBACK_BYTES_MAX);
-    let start = (cut..=text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(0);
+    let start = text.ceil_char_boundary(cut);
     Some(text[start..].to_owned())
 }
 
