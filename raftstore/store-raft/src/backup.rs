@@ -27,9 +27,9 @@ use crate::storage::state_machine::{ApplyContext, LatestSnapshot, StateMachine};
 
 pub use crate::storage::snapshots::{SNAPSHOT_DIR, position_of};
 
-/// Log index and term of a restored state in its new cluster. As with the first entry of any cluster, the term is 0,
-/// because a leader's term must be later than that of every entry that it did not write.
-pub const RESTORED_AT: (LogIndex, Term) = (LogIndex(1), Term(0));
+/// Log index and term of a restored state in its new cluster. An empty cluster's first entry has term 0, so the two
+/// cannot be mistaken for each other.
+pub const RESTORED_AT: (LogIndex, Term) = (LogIndex(1), Term(1));
 /// Approximate frame size of the snapshots written here, in bytes.
 const FRAME_BYTES: usize = 64 << 10;
 /// Log entries read per batch during replay.

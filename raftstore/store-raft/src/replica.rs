@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use store_api::{Member, MemberId, Operations, StoreHandle};
 use store_election::{Timer, Voter};
 use store_env::{Env, PeerNet};
+use store_log::Vote;
 use store_mvcc::{History, MemoryHistory};
 use tokio::sync::mpsc;
 
@@ -77,6 +78,9 @@ impl<E: Env> Replica<E> {
         let recorded_timeout = data_dir::read_promise(&env, timer.promise_max()).await?;
         let ballot =
             storage.log.state().vote.and_then(vote_from_stored).map(|vote| VoteWire::of(&vote).ballot());
+        if ballot.is_none() {
+            skip_restored_term(&storage).await?;
+        }
         let voter = Voter::start(me, incarnation, ballot, recorded_timeout, now);
         let election = Arc::new(Election::new(voter, timer));
         let config = Arc::new(config);
@@ -268,6 +272,18 @@ async fn found_cluster<E: Env>(storage: &Storage<E>, config: &ReplicaConfig) -> 
         what: "failed to write the initial membership",
         source: error.into(),
     })
+}
+
+/// Makes a restored member vote for nobody in the term of its snapshot. A leader of that term would take the restored
+/// entry for its own first one.
+async fn skip_restored_term<E: Env>(storage: &Storage<E>) -> Result<(), StartError> {
+    let (_, term) = storage.reader.view().applied();
+    if term.0 == 0 {
+        return Ok(());
+    }
+    let vote = Vote { term, voted_for: Some(MemberId(0)), committed: false };
+    let saved = storage.log.save_vote(vote).await;
+    saved.map_err(|error| StartError::Io { what: "failed to save the first vote", source: error.into() })
 }
 
 fn raft_config(config: &ReplicaConfig) -> Result<openraft::Config, StartError> {

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::{Either, pending, select};
-use openraft::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
+use openraft::{AsyncRuntime, ServerState};
 use store_election::DEFAULT_TIMEOUT;
 use store_env::{BootInstant, Env};
 use store_probes::Mutant;
 use tokio::sync::watch;
 
-use crate::encoding::raft_types::StoredMembership;
+use crate::encoding::raft_types::{Config, RaftLogId, RaftVote, StoredMembership};
 use crate::leadership::clones::CloneDetector;
 use crate::leadership::heartbeat::Sender;
 use crate::leadership::status::Leadership;
@@ -46,6 +47,7 @@ pub(crate) async fn run<E: Env>(
     let mut last = None;
     let mut leader = None;
     while state.stop_reason().is_none() {
+        let seen = roles::<E>(&server_metrics.borrow_watched());
         publish_membership(state, membership);
         heartbeats.step(event.take());
         if let Some(fatal) = fatal(state) {
@@ -80,7 +82,8 @@ pub(crate) async fn run<E: Env>(
                 None => pending().await,
             }
         };
-        let (changed, tick) = (pin!(server_metrics.changed()), pin!(E::Runtime::sleep(next_tick.since(now))));
+        let changed = pin!(server_metrics.wait_until(|metrics| roles::<E>(metrics) != seen));
+        let tick = pin!(E::Runtime::sleep(next_tick.since(now)));
         match select(pin!(completed), select(changed, tick)).await {
             Either::Left((completed, _)) => event = Some(completed),
             Either::Right((Either::Left((Err(_), _)), _)) => {
@@ -90,6 +93,11 @@ pub(crate) async fn run<E: Env>(
         }
     }
     leadership.lease_changes.send_modify(|count| *count += 1);
+}
+
+/// Returns the part of `metrics` that the monitor reacts to. The rest changes with every append.
+fn roles<E: Env>(metrics: &RaftServerMetrics<Config<E>>) -> (RaftVote, ServerState, Option<RaftLogId>) {
+    (metrics.vote, metrics.state, *metrics.membership_config.log_id())
 }
 
 /// Stops a member that has learned that it lost its data. Its next start reports damage, which a master repairs.

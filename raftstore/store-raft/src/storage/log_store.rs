@@ -6,7 +6,6 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use futures::Stream;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{AsyncRuntime, OptionalSend, RaftLogReader};
 use store_api::LogIndex;
@@ -99,31 +98,6 @@ fn to_entry(entry: LogEntry) -> io::Result<Entry> {
 }
 
 impl<E: Env> RaftLogReader<Config<E>> for LogStore<E> {
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        // Read in chunks to bound memory when there is a large backlog to apply.
-        let (first, end) = self.bounds(&range);
-        let store = self.clone();
-        futures::stream::unfold(
-            (store, first, end, Vec::new().into_iter()),
-            |(store, next, end, mut read)| async move {
-                if let Some(entry) = read.next() {
-                    return Some((Ok(entry), (store, next, end, read)));
-                }
-                match store.read(next, end).await {
-                    Ok(entries) => {
-                        let next = LogIndex(log_index(entries.last()?.log_id.index).0 + 1);
-                        let mut read = entries.into_iter();
-                        Some((Ok(read.next()?), (store, next, end, read)))
-                    }
-                    Err(error) => Some((Err(error), (store, end, end, read))),
-                }
-            },
-        )
-    }
-
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,

@@ -200,6 +200,10 @@ impl Progress {
         self.inner.lock().proposals_applied
     }
 
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.inner.lock().stopped
+    }
+
     pub(crate) fn term_start(&self) -> TermStart {
         self.inner.lock().term_start
     }

@@ -51,6 +51,7 @@ async fn restored_cluster_continues_at_a_bumped_revision() {
     let member = cluster.follower().await;
     let store = cluster.handle(member);
     assert_eq!(get(&store, "a").await.as_deref(), Some("1"));
+    assert!(store.status().term > backup::RESTORED_AT.1, "no leader shares the restored entry's term");
     let historical = Range { revision: Some(old), ..Range::now(KeyRange::all()) };
     let read = store.range(&historical, Consistency::Linearizable, WAIT).await;
     assert!(matches!(read, Err(ReadError::Compacted { .. })), "{read:?}");

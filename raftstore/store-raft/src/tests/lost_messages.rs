@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use store_api::MemberId;
+use store_env::real::RealDisk;
 use store_env::{PeerCallError, PeerMethod, PeerService};
 
 use super::Cluster;
@@ -21,6 +23,8 @@ enum Fate {
     ReplyLost,
     /// The connection breaks while the receiver is handling the call.
     Canceled,
+    /// The receiver is frozen, so the call lasts until its timeout.
+    Unanswered,
 }
 
 /// A peer service whose calls meet the fate that `decide` picks.
@@ -38,6 +42,7 @@ impl<F: Fn(PeerMethod, &Bytes) -> Fate + Send + Sync + 'static> PeerService for 
             Fate::Delivered => call.await,
             Fate::RequestLost => Err(PeerCallError::Timeout),
             Fate::ReplyLost => call.await.and(Err(PeerCallError::Timeout)),
+            Fate::Unanswered => std::future::pending().await,
             Fate::Canceled => {
                 call.now_or_never();
                 Err(PeerCallError::Refused("connection reset".to_owned()))
@@ -114,4 +119,33 @@ async fn snapshot_transfer_resumes_after_lost_chunks() {
     cluster.cut(lagging, false);
     cluster.converge().await;
     assert_eq!(get(&cluster.handle(lagging), "last").await, Some(value));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unanswered_append_does_not_keep_the_data_directory_locked() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.converge().await;
+    let (leader, frozen) = (cluster.holder().await, cluster.follower().await);
+    let large_appends = Arc::new(AtomicUsize::new(0));
+    let seen = large_appends.clone();
+    let decide = move |method, body: &Bytes| {
+        if method != PeerMethod::Append || body.len() < 1 << 20 {
+            return Fate::Delivered;
+        }
+        seen.fetch_add(1, Ordering::Relaxed);
+        Fate::Unanswered
+    };
+    cluster.intercept(frozen, |inner| Lossy { inner, decide });
+    // The timeout of an append of this size is more than a minute.
+    put(&cluster.handle(leader), "k", &"v".repeat(1 << 20)).await.expect("write");
+    let is_sent = |_: &Cluster| (large_appends.load(Ordering::Relaxed) > 0).then_some(());
+    cluster.eventually("the append is in flight", is_sent).await;
+
+    cluster.kill(leader).await;
+    let unlocked = async {
+        while RealDisk::open(&cluster.data_dir(leader)).is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), unlocked).await.expect("the directory is unlocked");
 }

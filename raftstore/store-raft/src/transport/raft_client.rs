@@ -29,7 +29,7 @@ use store_log::Log;
 use store_probes::{Mutant, Probe};
 
 use crate::config::ReplicaConfig;
-use crate::deadline::Deadline;
+use crate::deadline::{Deadline, unless};
 use crate::election::{Election, PIPELINE_BYTES, PIPELINE_DEPTH};
 use crate::encoding::raft_types::{Config, Payload, Peer, RaftVote, Snapshot};
 use crate::encoding::raft_values::{PositionWire, VoteWire, log_index};
@@ -106,7 +106,7 @@ impl<E: Env> RaftNetworkFactory<Config<E>> for RaftClients<E> {
 }
 
 impl<E: Env> RaftClient<E> {
-    /// Returns the peer's current address. openraft keeps a client for its whole term as leader.
+    /// Returns the peer's current address, which can change while this client is in use.
     fn address(&self) -> Member {
         let membership = self.context.membership.borrow();
         self.context
@@ -164,7 +164,10 @@ impl<E: Env> RaftClient<E> {
             committed: rpc.leader_commit.as_ref().map(PositionWire::of),
             is_pipelined,
         };
-        let reply = match self.call(PeerMethod::Append, &append, timeout).await {
+        // openraft awaits this call even after its shutdown, which would keep the data directory locked.
+        let call = Box::pin(self.call(PeerMethod::Append, &append, timeout));
+        let reply = unless::<E, _>(|| self.context.progress.is_stopped(), call).await;
+        let reply = match reply.unwrap_or(Err(PeerCallError::Timeout)) {
             Err(_) if Mutant::SubQuorumCommit.is_active() && !rpc.entries.is_empty() => AppendReply::Success,
             replied => replied?,
         };
