@@ -85,7 +85,8 @@ async fn whoami(
 
 #[tokio::test]
 async fn only_valid_certificates_of_either_version_identify_a_user() {
-    let [ca_key, foreign, key] = [(); 3].map(|()| KeyPair::generate().expect("a key"));
+    let [ca_key, foreign, key] =
+        [(); 3].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"));
     let mut ca = named("ca");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let root = ca.self_signed(&ca_key).expect("a CA").der().clone();

@@ -123,21 +123,22 @@ async fn snapshot_transfer_resumes_after_lost_chunks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unanswered_append_does_not_keep_the_data_directory_locked() {
+    /// The timeout of an append of this size is more than a minute.
+    const VALUE_BYTES: usize = 1_000_000;
     let mut cluster = Cluster::start(3).await;
     cluster.converge().await;
     let (leader, frozen) = (cluster.holder().await, cluster.follower().await);
     let large_appends = Arc::new(AtomicUsize::new(0));
     let seen = large_appends.clone();
     let decide = move |method, body: &Bytes| {
-        if method != PeerMethod::Append || body.len() < 1 << 20 {
+        if method != PeerMethod::Append || body.len() < VALUE_BYTES {
             return Fate::Delivered;
         }
         seen.fetch_add(1, Ordering::Relaxed);
         Fate::Unanswered
     };
     cluster.intercept(frozen, |inner| Lossy { inner, decide });
-    // The timeout of an append of this size is more than a minute.
-    put(&cluster.handle(leader), "k", &"v".repeat(1 << 20)).await.expect("write");
+    put(&cluster.handle(leader), "k", &"v".repeat(VALUE_BYTES)).await.expect("write");
     let is_sent = |_: &Cluster| (large_appends.load(Ordering::Relaxed) > 0).then_some(());
     cluster.eventually("the append is in flight", is_sent).await;
 
