@@ -1,4 +1,4 @@
-//! Escaping of object names in URL paths, which client-go does in `rest.Request` and kube does not do at all.
+//! Escaping of object names in URL paths, as client-go does in `rest.Request`. kube's `Api` escapes names itself.
 
 use std::borrow::Cow;
 

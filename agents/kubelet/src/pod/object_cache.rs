@@ -17,7 +17,6 @@ use std::sync::Arc;
 use client::k8s_openapi::NamespaceResourceScope;
 use client::k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use client::kube::{self, Api, Client};
-use client::path_segment;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -183,15 +182,14 @@ impl ObjectCache {
         known: Option<&Snapshot>,
     ) -> Result<Snapshot, kube::Error> {
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
-        let name = path_segment(&key.name);
         if let Some(known) = known
             && known.bytes > LARGE_BYTES
-            && let Some(found) = api.get_metadata_opt(&name).await?
+            && let Some(found) = api.get_metadata_opt(&key.name).await?
             && known.version == Version::Stored(found.metadata.resource_version.unwrap_or_default())
         {
             return Ok(known.clone());
         }
-        let Some(mut object) = api.get_opt(&name).await? else {
+        let Some(mut object) = api.get_opt(&key.name).await? else {
             return Ok(Snapshot { version: Version::Missing, is_immutable: false, bytes: 0, content: None });
         };
         // Annotations and managed fields can be larger than the data.

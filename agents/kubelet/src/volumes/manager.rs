@@ -12,13 +12,13 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use client::Informers;
 use client::k8s_openapi::api::core::v1::{
     ConfigMap, DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Node, PersistentVolume,
     PersistentVolumeClaim, Pod, PodSpec, Secret, Volume, VolumeProjection,
 };
 use client::kube::{Api, Client};
 use client::volume_claims::{claim_name, is_reachable};
-use client::{Informers, path_segment};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
@@ -472,12 +472,12 @@ impl VolumeManager {
         let unfetched =
             |what: &str, error| ClaimError::Fetch { what: what.to_owned(), source: Box::new(error) };
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
-        let claim = claims.get(&path_segment(&claim_name)).await;
+        let claim = claims.get(&claim_name).await;
         let claim = claim.map_err(|error| processing(unfetched("PVC", error)))?;
         let name = claim::bound_to(&claim, pod, volume).map_err(processing)?;
         claim::check_mode(&claim, pod, &volume.name)?;
         let persistent: Api<PersistentVolume> = Api::all(self.client.clone());
-        let found = persistent.get(&path_segment(&name)).await;
+        let found = persistent.get(&name).await;
         let found = found.map_err(|error| unfetched(&format!("PV {name}"), error))?;
         let backing = claim::backing(pod, &found, &claim)?;
         Ok(Resolved { name, backing, bound: Some(Box::new(Bound { claim, volume: found })) })

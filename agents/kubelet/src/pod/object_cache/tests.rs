@@ -194,5 +194,5 @@ async fn name_cannot_turn_a_read_into_a_watch() {
     let bed = Bed::new(Master::default());
     assert_eq!(bed.read("a/1", "?watch=1", Read::Mount).await, Ok(None));
     assert_eq!(bed.watches().await, [0, 0]);
-    assert_eq!(bed.master.lock().gets, ["/api/v1/namespaces/a/configmaps/%3Fwatch%3D1"]);
+    assert_eq!(bed.master.lock().gets, ["/api/v1/namespaces/a/configmaps/%3Fwatch=1"]);
 }

@@ -13,7 +13,7 @@ use client::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use client::kube::api::{Patch, PatchParams};
 use client::kube::{Api, Client, ResourceExt};
 use client::volume_claims::{attachment_name, requested, unique_volume_name, volumes_in_use};
-use client::{EventQueue, Informer, ObjectKey, path_segment};
+use client::{EventQueue, Informer, ObjectKey};
 use component_base::{Backoff, Task, env};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -250,7 +250,7 @@ impl CsiVolumes {
         tokens: &TokenManager,
     ) -> Result<PathBuf, CsiError> {
         let driver = self.drivers.get(&source.csi.driver)?;
-        let declared = Api::<CSIDriver>::all(self.client.clone()).get_opt(&path_segment(&driver.name)).await;
+        let declared = Api::<CSIDriver>::all(self.client.clone()).get_opt(&driver.name).await;
         let declared = declared.map_err(CsiError::api(format!("get CSIDriver {}", driver.name)))?;
         let declared = declared.map(|object| object.spec).unwrap_or_default();
         source.check_lifecycle(&declared)?;
@@ -501,9 +501,7 @@ impl CsiVolumes {
         let Some(SecretReference { namespace: Some(namespace), name: Some(name) }) = reference else {
             return Ok(Strings::new());
         };
-        let secret = Api::<Secret>::namespaced(self.client.clone(), &path_segment(namespace))
-            .get(&path_segment(name))
-            .await;
+        let secret = Api::<Secret>::namespaced(self.client.clone(), namespace).get(name).await;
         let secret = secret.map_err(CsiError::api(format!("get secret {namespace}/{name}")))?;
         let entries = secret.data.iter().flatten();
         Ok(entries
