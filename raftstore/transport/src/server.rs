@@ -52,8 +52,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 pub struct HttpServer {
     /// hyper's settings.
     pub options: Builder<Executor>,
-    /// The time after which a connection that has sent no request is closed. hyper's own timeout begins only once
-    /// the first bytes have shown that the protocol is HTTP/1.
+    /// The time after which a connection that has sent no request is closed. hyper's own timeout ends once
+    /// the first bytes have shown that the protocol is HTTP/2.
     pub first_request_timeout: Option<Duration>,
     /// When canceled, connections complete the requests in progress and close.
     pub drain: CancellationToken,

@@ -63,6 +63,8 @@ impl Gateway {
     pub(super) fn serve(self: Arc<Self>, socket: Stream, runtime: &Handle) -> AbortOnDropHandle<()> {
         let _guard = runtime.enter();
         let mut http = HttpServer { first_request_timeout: None, ..HttpServer::new(Executor::Runtime) };
+        // This also limits the wait for HTTP/2's preface, and a starved process cannot connect again.
+        http.options.http1().header_read_timeout(None);
         http.options
             .http2()
             .initial_stream_window_size(protocol::STREAM_WINDOW)
