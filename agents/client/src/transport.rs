@@ -306,7 +306,7 @@ fn start(config: ConnectConfig, target: Target) -> Connection {
 }
 
 fn header(text: &str) -> HeaderValue {
-    HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static("xebec"))
+    HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| HeaderValue::from_static("xebec"))
 }
 
 fn describe(response: &Result<Leader, PollError>) -> String {

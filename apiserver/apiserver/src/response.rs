@@ -119,7 +119,7 @@ pub(crate) fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
             break;
         }
         let clean = clean.replace('\\', "\\\\").replace('"', "\\\"");
-        if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{clean}\"")) {
+        if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{clean}\"").as_bytes()) {
             response.headers_mut().append(http::header::WARNING, value);
         }
     }

@@ -193,7 +193,7 @@ impl WebhookClient {
             let (destination, pool) = self.route(config, &uri).await?;
             let path = uri.path_and_query().map_or("/", |path| path.as_str()).trim_start_matches('/');
             if let Some(token) = &config.bearer_token {
-                request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+                request = request.header(AUTHORIZATION, format!("Bearer {token}").as_bytes());
             }
             let request = request
                 .uri(format!("https://{destination}/{path}"))

@@ -282,7 +282,8 @@ async fn get(
         request = request.header("Host", address);
     }
     for (name, value) in headers {
-        request = request.header(name, value);
+        // Only a value given as bytes may contain characters outside ASCII.
+        request = request.header(name, value.as_bytes());
     }
     let (head, body) =
         transport::client::send_over(stream, request.body(Body::default())?).await?.into_parts();
@@ -339,13 +340,15 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").await?;
         let port = server.local_addr()?.port();
         let (host, path) = ("127.0.0.1".to_owned(), "/".to_owned());
-        let get = Action::Http { host, port, path, tls: false, headers: Vec::new() };
+        let headers = vec![("City".to_owned(), "Zürich".to_owned())];
+        let get = Action::Http { host, port, path, tls: false, headers };
         let access = without_runtime();
         let respond_not_found = async || {
             let (mut stream, _) = server.accept().await?;
             let mut request = [0; 1024];
             let count = stream.read(&mut request).await?;
             assert!(request[..count].starts_with(b"GET / HTTP/1.1"));
+            assert!(String::from_utf8_lossy(&request).contains(": Zürich\r\n"));
             stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await
         };
         let (served, probed) = tokio::join!(respond_not_found(), get.probe(&access, "c", LIMIT));

@@ -99,6 +99,8 @@ async fn unknown_fields_warn_or_are_rejected() {
     let warning = warned.headers.get("warning").and_then(|value| value.to_str().ok()).unwrap_or_default();
     assert_eq!(warning, "299 - \"unknown field \\\"dada\\\"\"");
     assert_eq!(warned.expect(201).get("dada"), None);
+    let accented = api.post(CONFIG_MAPS, &json!({"metadata": {"name": "accented"}, "dàta": {}})).await;
+    assert_eq!(accented.headers["warning"].as_bytes(), "299 - \"unknown field \\\"dàta\\\"\"".as_bytes());
     let strict = api.post(&format!("{CONFIG_MAPS}?fieldValidation=Strict"), &body).await.expect(400);
     assert!(strict["message"].as_str().unwrap_or_default().contains("strict decoding error"), "{strict}");
 }
