@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use http::Request;
+use http::{HeaderName, HeaderValue, Request};
 pub use kube::client::Body;
 use kube::client::ConfigExt;
 pub use kube::config::{Kubeconfig, KubeconfigError};
@@ -50,8 +50,22 @@ pub fn client(config: &Config, route: Route) -> Result<Client, Box<Error>> {
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(credentials)
-        .layer(config.extra_headers_layer()?)
+        .layer(with_impersonation_headers(config)?.extra_headers_layer()?)
         .map_err(BoxError::from)
         .service_fn(move |request: Request<Body>| http.request(request.map(transport::Body::new)));
     Ok(Client::new(service, &config.default_namespace))
+}
+
+/// Turns the user and the groups to impersonate into plain headers, because `kube` rejects names that are not ASCII.
+fn with_impersonation_headers(config: &Config) -> Result<Config, Box<Error>> {
+    let mut config = config.clone();
+    let user = config.auth_info.impersonate.take().map(|user| ("impersonate-user", user));
+    let groups = config.auth_info.impersonate_groups.take().unwrap_or_default();
+    for (header, name) in user.into_iter().chain(groups.into_iter().map(|group| ("impersonate-group", group)))
+    {
+        let name =
+            HeaderValue::from_bytes(name.as_bytes()).map_err(|error| Error::HttpError(error.into()))?;
+        config.headers.push((HeaderName::from_static(header), name));
+    }
+    Ok(config)
 }

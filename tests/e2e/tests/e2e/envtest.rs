@@ -195,7 +195,7 @@ fn rollback() -> Result<()> {
     }
     ensure!(plane.watch_config_maps(&format!("resourceVersion={mark}"))?.event()?["object"]["code"] == 410);
     ensure!(plane.envtest(&["rollback", "2"])?.rejected()?.contains("is not marked"));
-    ensure!(plane.envtest(&["rollback", "--as", "someone"])?.rejected()?.contains("forbidden"));
+    ensure!(plane.envtest(&["rollback", "--as", "josé"])?.rejected()?.contains("forbidden"));
     Ok(())
 }
 
