@@ -26,8 +26,15 @@ def add_writable_directories(layer, *names):
         Path(layer, name).chmod(0o1777)
 
 
-def add_libraries(layer, listing):
-    """Adds the shared libraries that have an absolute path in `listing`, which is the output of ldd."""
+def add_libraries(layer, program, emulator=(), env=None):
+    """Adds the shared libraries that `program` loads from an absolute path.
+
+    This asks the loader, as ldd does, but without the host's cache. An image has no cache, so its loader would not
+    find a library outside the default directories, such as the libgcc of a separately installed GCC.
+    """
+    headers = output("readelf", "--program-headers", program, env={"LC_ALL": "C"})
+    loader = re.search(r"interpreter: (.*)]", headers)[1]
+    listing = output(*emulator, loader, "--inhibit-cache", "--list", program, env=env)
     for library in set(re.findall(r"\s(/\S+)", listing)):
         install(library, f"{layer}{library}", stat.S_IMODE(Path(library).stat().st_mode))
 
