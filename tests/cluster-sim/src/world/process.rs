@@ -36,6 +36,8 @@ const WAKE_LATENCY: Range<Duration> = Duration::from_micros(20)..Duration::from_
 /// continue after [`TIME_SLICE`], so that they cannot stop the clock.
 const TURNS_PER_STEP_MAX: u32 = 1000;
 const TIME_SLICE: Duration = Duration::from_millis(10);
+/// The longest time until a process's further runtimes notice a timer that its main runtime has set on them.
+const FOREIGN_TIMER_DELAY: Duration = Duration::from_millis(50);
 const BLOCKING_THREADS_MAX: usize = 4;
 const FIRST_PID: i32 = 1000;
 /// The name of what [`Process::start_thread`] starts.
@@ -342,6 +344,10 @@ impl Process {
         self.0.schedule.lock().step = Some(Step::default());
         let exit = self.enter(|| self.run_until_idle(&mut program));
         PROGRAMS.with(|programs| programs.borrow_mut().insert(self.pid(), program));
+        // tokio does not signal a new timer to a runtime that is between two steps, and it is in no queue that we can see.
+        for thread in self.threads() {
+            thread.step_after(now() + FOREIGN_TIMER_DELAY);
+        }
         let sleep = self.0.schedule.lock().step.take().and_then(|step| step.sleep);
         match exit {
             Some(exit) => self.end(exit),
