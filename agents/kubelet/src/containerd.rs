@@ -10,7 +10,7 @@ mod orphans;
 pub(crate) mod pause;
 mod process;
 mod settings;
-mod shared_dirs;
+pub(crate) mod shared_dirs;
 pub(crate) mod teardown;
 
 use std::path::Path;

@@ -110,6 +110,7 @@ use crate::volumes::manager::create_dirs;
 pub use bridge_owner::prepare_pod_network;
 pub use config::CgroupDriver;
 pub use config::{Containerd, KubeletConfig, ManagedContainerd, PodNetwork, ServerConfig, ShutdownConfig};
+pub use containerd::shared_dirs::{record_missing_dirs, remove_recorded_dirs};
 pub use cri::{Cri, CriError, ExecOutput, Readiness};
 pub use error::KubeletError;
 pub use fence::enforcer::run as enforce_fence;

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -29,15 +29,6 @@ const STOP_WAIT: Duration = Duration::from_secs(60);
 const TERMINATION_GRACE: Duration = Duration::from_secs(20);
 /// The time allowed for a killed process to release its port.
 const PORT_WAIT: Duration = Duration::from_secs(1);
-/// Directories that the network tools and containerd create as a side effect, parents first.
-const SIDE_EFFECT_DIRS: [&str; 6] = [
-    "/run/netns",
-    "/run/containerd",
-    "/run/containerd/s",
-    "/var/lib/cni",
-    "/var/lib/cni/results",
-    "/run/xebec",
-];
 
 /// Stops the cluster and frees what it holds on the host. Its data is kept.
 pub fn down(cluster_dir: &ClusterDir) -> Result<()> {
@@ -89,20 +80,6 @@ fn stop_supervisor(cluster_dir: &ClusterDir) -> Result<()> {
     Ok(())
 }
 
-/// Records which of the [`SIDE_EFFECT_DIRS`] do not exist yet, so that cleanup can remove them.
-pub(crate) fn record_absent_dirs(cluster_dir: &ClusterDir) -> Result<()> {
-    let absent: Vec<&str> = SIDE_EFFECT_DIRS.into_iter().filter(|path| !Path::new(path).exists()).collect();
-    files::write_json(&cluster_dir.absent(), &absent)
-}
-
-fn remove_side_effect_dirs(cluster_dir: &ClusterDir) {
-    let absent: Vec<PathBuf> = files::read_json(&cluster_dir.absent()).unwrap_or_default();
-    for path in absent.iter().rev() {
-        // This fails harmlessly if another program has put files there.
-        let _ = fs::remove_dir(path);
-    }
-}
-
 /// Stops a cluster's leftover processes and removes its host resources. Idempotent.
 pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
     if !cluster_dir.cluster().exists() {
@@ -147,7 +124,7 @@ pub(crate) async fn clean(cluster_dir: &ClusterDir) -> Result<()> {
         _ => {}
     }
     restore_forwarding().context("failed to restore IP forwarding settings")?;
-    remove_side_effect_dirs(cluster_dir);
+    kubelet::remove_recorded_dirs();
     Ok(())
 }
 

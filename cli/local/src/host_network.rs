@@ -161,12 +161,7 @@ pub(crate) fn restore_forwarding() -> Result<()> {
         sysctl::set(None, FORWARDING, "0")?;
         sysctl::set(None, REDIRECTS, &redirects)?;
     }
-    fs::remove_file(FORWARDING_MARKER)?;
-    if let Some(parent) = Path::new(FORWARDING_MARKER).parent() {
-        // This fails harmlessly if the directory is still in use.
-        let _ = fs::remove_dir(parent);
-    }
-    Ok(())
+    Ok(fs::remove_file(FORWARDING_MARKER)?)
 }
 
 /// Creates a network namespace and connects it to the bridge with a veth pair.

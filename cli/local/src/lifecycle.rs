@@ -41,7 +41,7 @@ pub(crate) async fn run_cluster(
     let now = OffsetDateTime::now_utc();
     prepare(cluster_dir, cluster, now)?;
     if cluster.bridged {
-        cleanup::record_absent_dirs(cluster_dir)?;
+        kubelet::record_missing_dirs();
         host_network::set_up(cluster).await.context("failed to set up the cluster network")?;
         progress.report(format!(
             "network: bridge {} with {} workers",

@@ -1,7 +1,6 @@
-//! Tracks the host directories that all workers share, so that teardown can remove those that workers
-//! created.
+//! Tracks the host directories that all workers share, so that a worker's teardown or `xebec down` can remove
+//! those that Xebec created.
 
-use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::Path;
@@ -20,36 +19,32 @@ const SHARED_DIRS: [&str; 9] = [
     "/run/netns",
 ];
 
-/// File that lists the shared directories that did not exist before. All workers on a host append to it.
+/// The directory of [`MISSING_DIRS_FILE`], and of the other runtime state of all clusters on the host.
+const RUN_DIR: &str = "/run/xebec";
+/// File that lists the shared directories that did not exist before. All workers and local clusters append to it.
 const MISSING_DIRS_FILE: &str = "/run/xebec/created-directories";
 
 /// Records which shared directories do not exist yet, so that teardown can remove them.
-pub(super) fn record_missing_dirs() {
+pub fn record_missing_dirs() {
     let missing = SHARED_DIRS.iter().filter(|dir| !Path::new(dir).exists());
     let text: String = missing.map(|dir| format!("{dir}\n")).collect();
-    if text.is_empty() {
-        return;
-    }
     // Errors are ignored: at worst the directories remain. Appending is safe when workers start concurrently.
-    if let Some(parent) = Path::new(MISSING_DIRS_FILE).parent() {
-        let _ = fs::create_dir_all(parent);
-    }
+    let _ = fs::create_dir_all(RUN_DIR);
     if let Ok(mut file) = OpenOptions::new().create(true).append(true).open(MISSING_DIRS_FILE) {
         let _ = file.write_all(text.as_bytes());
     }
 }
 
-/// Removes the recorded directories that are empty, and the record itself once all of them are gone.
-pub(crate) fn remove_recorded_dirs() {
-    let recorded: BTreeSet<String> =
-        fs::read_to_string(MISSING_DIRS_FILE).unwrap_or_default().lines().map(str::to_owned).collect();
-    for dir in SHARED_DIRS.iter().filter(|dir| recorded.contains(**dir)) {
+/// Removes the recorded directories that are empty, and the record itself once all are gone or nobody else needs it.
+pub fn remove_recorded_dirs() {
+    let text = fs::read_to_string(MISSING_DIRS_FILE).unwrap_or_default();
+    let recorded: Vec<&str> = text.lines().collect();
+    for dir in SHARED_DIRS.iter().filter(|dir| recorded.contains(dir)) {
         let _ = fs::remove_dir(dir);
     }
-    if !recorded.iter().any(|dir| Path::new(dir).exists()) {
+    let is_last_user = fs::read_dir(RUN_DIR).is_ok_and(|entries| entries.count() == 1);
+    if is_last_user || !recorded.iter().any(|dir| Path::new(dir).exists()) {
         let _ = fs::remove_file(MISSING_DIRS_FILE);
     }
-    if let Some(parent) = Path::new(MISSING_DIRS_FILE).parent() {
-        let _ = fs::remove_dir(parent);
-    }
+    let _ = fs::remove_dir(RUN_DIR);
 }

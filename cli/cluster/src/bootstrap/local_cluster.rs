@@ -261,11 +261,6 @@ impl ClusterDir {
         self.0.join("supervisor.pid")
     }
 
-    /// Returns the file that lists the host directories that did not exist before the cluster started.
-    pub fn absent(&self) -> PathBuf {
-        self.0.join("absent.json")
-    }
-
     /// Returns the readiness marker. It contains the supervisor's PID and is removed when a supervisor starts
     /// or stops.
     pub fn ready(&self) -> PathBuf {
