@@ -104,7 +104,7 @@ impl Reader {
     }
 
     /// See [`View::superseded_bytes`].
-    pub(crate) fn superseded_bytes(&self) -> u64 {
+    pub fn superseded_bytes(&self) -> u64 {
         self.current.read(|state| state.superseded_bytes)
     }
 

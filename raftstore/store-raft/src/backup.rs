@@ -11,7 +11,7 @@ use bytes::Bytes;
 use store_api::{LogIndex, Member, Revision, Term};
 use store_env::{Disk, Env};
 use store_log::{Log, LogConfig, LogState};
-use store_mvcc::{Archive, Mvcc, Pin, View, WatchHub};
+use store_mvcc::{Archive, Mvcc, Pin, View};
 
 use crate::encoding::envelope::FEATURE_LEVEL;
 use crate::encoding::raft_types::{SnapshotMeta, StoredMembership};
@@ -19,11 +19,10 @@ use crate::encoding::raft_values::{MembershipWire, PositionWire, founding_member
 use crate::error::StartError;
 use crate::local_store::LocalStore;
 use crate::storage::data_dir::{self, LOG_DIR};
-use crate::storage::log_store::LogStore;
-use crate::storage::progress::{Progress, TermStart};
+use crate::storage::progress::TermStart;
 use crate::storage::proposal_dedup::DedupWindow;
 use crate::storage::snapshots::{ExtraState, SnapshotStore, applied_log_id};
-use crate::storage::state_machine::{ApplyContext, LatestSnapshot, StateMachine};
+use crate::storage::state_machine::{BATCH_ENTRIES_MAX, StateMachine};
 
 pub use crate::storage::snapshots::{SNAPSHOT_DIR, position_of};
 
@@ -32,8 +31,6 @@ pub use crate::storage::snapshots::{SNAPSHOT_DIR, position_of};
 pub const RESTORED_AT: (LogIndex, Term) = (LogIndex(1), Term(1));
 /// Approximate frame size of the snapshots written here, in bytes.
 const FRAME_BYTES: usize = 64 << 10;
-/// Log entries read per batch during replay.
-const REPLAY_BATCH: u64 = 512;
 
 /// Backup operations on a running member.
 pub trait Backups: Send + Sync + 'static {
@@ -91,15 +88,7 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<DataDirContents, StartError>
     let snapshots = SnapshotStore::open(env).await.map_err(failed)?;
     let archive = Arc::new(Archive::in_memory());
     let found = snapshots.newest(&archive).await.map_err(failed)?;
-    let context = |mvcc: &Mvcc| ApplyContext {
-        boot: 0,
-        feature_level: FEATURE_LEVEL,
-        feature_gate: Arc::default(),
-        hub: Arc::new(WatchHub::new(mvcc.reader())),
-        progress: Arc::new(Progress::default()),
-    };
-    let mut machine =
-        StateMachine::new(found, archive, context, snapshots, LatestSnapshot::default(), FRAME_BYTES);
+    let mut machine = StateMachine::for_replay(found, archive, log.clone(), snapshots, FEATURE_LEVEL);
     let snapshot_at = machine.view().applied().0;
     if recovered.state.purged.is_some_and(|purged| purged.index > snapshot_at) {
         return Err(StartError::Damaged(
@@ -112,12 +101,8 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<DataDirContents, StartError>
     }
     let committed = recovered.state.committed.map(|committed| committed.index);
     let mut committed_revision = machine.newest_revision();
-    let last = recovered.state.last.map_or(LogIndex(0), |last| last.index);
-    let entries = LogStore::new(log.clone(), Arc::default());
-    let mut next = LogIndex(snapshot_at.0 + 1);
     loop {
-        let end = LogIndex(last.0 + 1).min(LogIndex(next.0 + REPLAY_BATCH));
-        let read = if next < end { entries.read(next, end).await.map_err(failed)? } else { Vec::new() };
+        let read = machine.read_next(BATCH_ENTRIES_MAX).await.map_err(failed)?;
         if read.is_empty() {
             break;
         }
@@ -130,7 +115,6 @@ pub(crate) async fn read<E: Env>(env: &E) -> Result<DataDirContents, StartError>
             if committed.is_some_and(|committed| index <= committed) {
                 committed_revision = machine.newest_revision();
             }
-            next = LogIndex(index.0 + 1);
         }
     }
     log.close().await;

@@ -120,6 +120,7 @@ impl<E: Env> Storage<E> {
         let machine = StateMachine::new(
             found,
             archive.clone(),
+            log.clone(),
             |mvcc| {
                 let hub = Arc::new(WatchHub::new(mvcc.reader()));
                 let (feature_gate, progress) = (feature_gate.clone(), progress.clone());

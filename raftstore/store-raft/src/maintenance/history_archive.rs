@@ -5,19 +5,16 @@
 //! [`store_mvcc::ArchiveConfig::backlog_bytes`], and a full or failing disk only causes values to stay in memory.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use store_api::{LogIndex, Revision};
+use store_api::Revision;
 use store_env::{BootInstant, Env};
-use store_mvcc::{HistoryError, Mvcc, WatchHub};
+use store_mvcc::{HistoryError, Mvcc};
 
 use crate::state::ReplicaState;
-use crate::storage::log_store::LogStore;
-use crate::storage::progress::Progress;
-use crate::storage::snapshots::{Offload, Restored, SnapshotFile};
-use crate::storage::state_machine::{ApplyContext, LatestSnapshot, StateMachine};
+use crate::storage::snapshots::Offload;
+use crate::storage::state_machine::{BATCH_ENTRIES_MAX, StateMachine};
 
 /// Pause between two units of work, so that archiving never monopolizes the disk or a CPU.
 const STEP_PAUSE: Duration = Duration::from_millis(2);
@@ -25,8 +22,6 @@ const STEP_PAUSE: Duration = Duration::from_millis(2);
 const ERROR_BACKOFF: Duration = Duration::from_secs(5);
 /// Compacted revisions freed per step. A step blocks apply for a fraction of a millisecond.
 const FREE_BATCH: usize = 64;
-/// Log entries read per batch while rebuilding the history database.
-const REPLAY_BATCH: u64 = 512;
 /// Number of idle steps over which the whole history is scrubbed (about one minute).
 const SCRUB_STEPS: usize = 100;
 
@@ -171,17 +166,17 @@ async fn rebuild<E: Env>(state: &ReplicaState<E>) -> io::Result<bool> {
         }
         None => None,
     };
-    let mut replay = replay_from(state, found);
+    let (log, snapshots) = (state.storage.log.clone(), state.storage.snapshots.clone());
+    let mut replay =
+        StateMachine::for_replay(found, archive.clone(), log, snapshots, state.config.feature_level);
     archive.abandon_below(replay.view().compacted());
-    let log = LogStore::new(state.storage.log.clone(), Arc::default());
     while replay.view().revision() < missing {
         if state.stop_reason().is_some() {
             return Ok(false);
         }
-        let next = LogIndex(replay.view().applied().0.0 + 1);
-        let entries = log.read(next, LogIndex(next.0 + REPLAY_BATCH)).await?;
+        let entries = replay.read_next(BATCH_ENTRIES_MAX).await?;
         if entries.is_empty() {
-            return Err(io::Error::other(format!("log entry {next} is missing")));
+            return Err(io::Error::other(format!("the log ends at entry {}", replay.view().applied().0)));
         }
         for entry in entries {
             let before = replay.view();
@@ -202,20 +197,6 @@ async fn rebuild<E: Env>(state: &ReplicaState<E>) -> io::Result<bool> {
         tracing::info!("history database rebuilt");
     }
     Ok(complete)
-}
-
-/// Creates a private state machine for replaying the log.
-fn replay_from<E: Env>(state: &ReplicaState<E>, found: Option<(SnapshotFile, Restored)>) -> StateMachine<E> {
-    let context = |mvcc: &Mvcc| ApplyContext {
-        boot: 0,
-        feature_level: state.config.feature_level,
-        feature_gate: Arc::default(),
-        hub: Arc::new(WatchHub::new(mvcc.reader())),
-        progress: Arc::new(Progress::default()),
-    };
-    let frame_bytes = state.config.snapshots.frame_bytes;
-    let (archive, snapshots) = (state.storage.archive.clone(), state.storage.snapshots.clone());
-    StateMachine::new(found, archive, context, snapshots, LatestSnapshot::default(), frame_bytes)
 }
 
 #[cfg(test)]

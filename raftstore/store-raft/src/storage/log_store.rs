@@ -2,10 +2,11 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures::Stream;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{AsyncRuntime, OptionalSend, RaftLogReader};
 use store_api::LogIndex;
@@ -15,7 +16,7 @@ use store_probes::Mutant;
 
 use crate::election::{Election, VoteStart};
 use crate::encoding::envelope::{payload_from_bytes, payload_to_bytes};
-use crate::encoding::raft_types::{Config, Entry, Membership, Payload, RaftLogId, RaftVote};
+use crate::encoding::raft_types::{Config, Entry, Membership, Payload, Proposal, RaftLogId, RaftVote};
 use crate::encoding::raft_values::{
     PositionWire, VoteWire, log_id_from_stored, log_index, stored_position, stored_vote, vote_from_stored,
 };
@@ -74,8 +75,20 @@ impl<E: Env> LogStore<E> {
         entries.into_iter().map(to_entry).collect()
     }
 
+    /// Returns all entries of `range` that exist. Each passes through `map` before further ones are read.
+    async fn read_all(&self, range: Range<LogIndex>, map: fn(Entry) -> Entry) -> io::Result<Vec<Entry>> {
+        let (mut first, mut all) = (range.start, Vec::new());
+        while first < range.end {
+            let read = self.read(first, range.end).await?;
+            let Some(last) = read.last() else { break };
+            first = LogIndex(log_index(last.log_id.index).0 + 1);
+            all.extend(read.into_iter().map(map));
+        }
+        Ok(all)
+    }
+
     /// Converts an openraft range to store indexes, clamped to the first retained entry.
-    fn bounds<RB: RangeBounds<u64>>(&self, range: &RB) -> (LogIndex, LogIndex) {
+    fn bounds<RB: RangeBounds<u64>>(&self, range: &RB) -> Range<LogIndex> {
         let oldest = self.log.first_index().unwrap_or(LogIndex(1));
         let first = match range.start_bound() {
             Bound::Included(first) => log_index(*first),
@@ -87,7 +100,7 @@ impl<E: Env> LogStore<E> {
             Bound::Excluded(end) => log_index(*end),
             Bound::Unbounded => self.log.state().last.map_or(first, |last| LogIndex(last.index.0 + 1)),
         };
-        (first.max(oldest), end)
+        first.max(oldest)..end
     }
 }
 
@@ -98,19 +111,29 @@ fn to_entry(entry: LogEntry) -> io::Result<Entry> {
 }
 
 impl<E: Env> RaftLogReader<Config<E>> for LogStore<E> {
+    /// Returns the entries without the contents of their proposals. openraft calls this only to feed the state machine,
+    /// and keeps thousands of entries in memory while that is behind. The state machine therefore reads the proposals
+    /// itself, within [`READ_BYTES_MAX`] (ADR 43). Memberships stay, because openraft returns them to their proposer.
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        // An empty proposal cannot be decoded, so nothing can mistake it for the real one.
+        let emptied = |entry: Entry| match entry.payload {
+            Payload::Normal(_) => Entry { payload: Payload::Normal(Proposal::default()), ..entry },
+            _ => entry,
+        };
+        futures::stream::iter(match self.read_all(self.bounds(&range), emptied).await {
+            Ok(entries) => entries.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        })
+    }
+
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let (mut first, end) = self.bounds(&range);
-        let mut all = Vec::new();
-        while first < end {
-            let read = self.read(first, end).await?;
-            let Some(last) = read.last() else { break };
-            first = LogIndex(log_index(last.log_id.index).0 + 1);
-            all.extend(read);
-        }
-        Ok(all)
+        self.read_all(self.bounds(&range), |entry| entry).await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<RaftVote>> {
@@ -118,8 +141,8 @@ impl<E: Env> RaftLogReader<Config<E>> for LogStore<E> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let (first, end) = self.bounds(&(start..end));
-        self.read(first, end).await
+        let range = self.bounds(&(start..end));
+        self.read(range.start, range.end).await
     }
 }
 

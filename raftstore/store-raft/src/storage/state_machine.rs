@@ -1,26 +1,30 @@
 //! The Raft state machine: applies committed entries to `store-mvcc`, and builds and installs snapshots. The
 //! etcd counterpart is `server/etcdserver/apply`.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, Instant, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, MutexGuard};
 use store_api::{LogIndex, Revision, Term, WriteError, WrittenAt};
 use store_env::Env;
+use store_log::Log;
 use store_mvcc::{Archive, Effect, LeaseChange, Mvcc, Pin, StoreLease, View, WatchHub, Written};
 use store_probes::{Mutant, Probe};
 
+use crate::config::SnapshotConfig;
 use crate::encoding::envelope::{BATCHED_LEVEL, Envelope, PROPOSAL_TARGET, ProposalId, STAMPED_LEVEL};
 use crate::encoding::raft_types::{
     Config, Entry, Membership, Proposal, RaftLogId, Snapshot, SnapshotMeta, StoredMembership,
 };
 use crate::encoding::raft_values::log_index;
 use crate::storage::feature_gate::FeatureGate;
+use crate::storage::log_store::LogStore;
 use crate::storage::progress::{ApplyResult, Progress, TermStart};
 use crate::storage::proposal_dedup::{CACHED_PROPOSALS_MAX, DedupWindow, Outcome, Seen};
 use crate::storage::snapshots::{
@@ -31,8 +35,12 @@ use crate::storage::snapshots::{
 const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
 /// The longest that apply waits for the history database at a time.
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(3);
-/// Maximum number of entries applied before their effects are published.
-const BATCH_ENTRIES_MAX: usize = 256;
+/// The old values that may be added between two waits. Small writes, such as those of Leases, thus rarely cause one.
+const BYTES_BETWEEN_WAITS: u64 = 1 << 20;
+/// The number of consecutive waits without progress after which the history database counts as hung.
+const FUTILE_WAITS_MAX: u64 = 5;
+/// Maximum number of entries that are read at once, and applied before their effects are published.
+pub(crate) const BATCH_ENTRIES_MAX: usize = 256;
 /// Threshold for counting an apply as slow: the default of etcd's `--warning-apply-duration`.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 
@@ -42,6 +50,11 @@ pub(crate) struct StateMachine<E: Env> {
     /// Shared with the task that frees compacted revisions.
     mvcc: SharedMvcc,
     archive: Arc<Archive>,
+    /// The revision that the history database did not reach in the last wait, and the superseded bytes at that time.
+    still_due: Option<(Revision, u64)>,
+    /// The number of consecutive waits during which it made no progress.
+    futile_waits: u64,
+    log: LogStore<E>,
     /// The last entry applied.
     applied: LogIndex,
     extra: ExtraState,
@@ -110,6 +123,7 @@ impl<E: Env> StateMachine<E> {
     pub(crate) fn new(
         found: Option<(SnapshotFile, Restored)>,
         archive: Arc<Archive>,
+        log: Log<E>,
         context: impl FnOnce(&Mvcc) -> ApplyContext,
         snapshots: SnapshotStore<E>,
         latest_snapshot: LatestSnapshot,
@@ -124,13 +138,46 @@ impl<E: Env> StateMachine<E> {
         };
         let context = context(&mvcc);
         let applied = mvcc.applied().0;
-        let mvcc = Arc::new(Mutex::new(mvcc));
-        let machine =
-            StateMachine { mvcc, archive, applied, extra, context, snapshots, latest_snapshot, frame_bytes };
+        let (mvcc, log) = (Arc::new(Mutex::new(mvcc)), LogStore::new(log, Arc::default()));
+        let machine = StateMachine {
+            mvcc,
+            archive,
+            still_due: None,
+            futile_waits: 0,
+            log,
+            applied,
+            extra,
+            context,
+            snapshots,
+            latest_snapshot,
+            frame_bytes,
+        };
         machine.raise_feature_level();
         machine.record_state_hash();
         machine.advance(0);
         machine
+    }
+
+    /// Creates a state machine that only replays `log`. Nobody watches it or waits for its results.
+    pub(crate) fn for_replay(
+        found: Option<(SnapshotFile, Restored)>,
+        archive: Arc<Archive>,
+        log: Log<E>,
+        snapshots: SnapshotStore<E>,
+        feature_level: u32,
+    ) -> StateMachine<E> {
+        let context = |mvcc: &Mvcc| {
+            let hub = Arc::new(WatchHub::new(mvcc.reader()));
+            ApplyContext {
+                boot: 0,
+                feature_level,
+                feature_gate: Arc::default(),
+                hub,
+                progress: Arc::default(),
+            }
+        };
+        let frame_bytes = SnapshotConfig::default().frame_bytes;
+        StateMachine::new(found, archive, log, context, snapshots, LatestSnapshot::default(), frame_bytes)
     }
 
     /// Returns the MVCC state, for the task that frees compacted revisions.
@@ -166,6 +213,12 @@ impl<E: Env> StateMachine<E> {
     #[cfg(test)]
     pub(crate) fn expect_next(&mut self, index: u64) {
         self.applied = LogIndex(log_index(index).0 - 1);
+    }
+
+    /// Reads up to `count` entries after the last applied one, committed or not. It returns fewer if they are large.
+    pub(crate) async fn read_next(&self, count: usize) -> io::Result<Vec<Entry>> {
+        let first = self.applied.0 + 1;
+        self.log.read(LogIndex(first), LogIndex(first + count as u64)).await
     }
 
     /// Applies one entry and makes it visible to readers. Watchers and waiters are notified separately, by
@@ -242,6 +295,24 @@ impl<E: Env> StateMachine<E> {
         }))
     }
 
+    /// Applies entries until one fails, and publishes those before it.
+    pub(crate) fn apply_batch(
+        &mut self,
+        mut batch: impl Iterator<Item = EntryResponder<Config<E>>>,
+    ) -> io::Result<()> {
+        let started = <E::Runtime as AsyncRuntime>::Instant::now();
+        let mut done = Vec::new();
+        let outcome = batch.try_for_each(|(entry, responder)| {
+            done.push((self.apply_one(entry)?, responder));
+            Ok(())
+        });
+        self.publish(done);
+        if started.elapsed() > SLOW_APPLY {
+            self.context.progress.slow_applies.fetch_add(1, Ordering::Relaxed);
+        }
+        outcome
+    }
+
     /// Publishes applied entries, which readers can already see: first to watchers, then to waiters.
     fn publish(&self, batch: Vec<Applied<E>>) {
         self.context.hub.publish(batch.iter().flat_map(|(done, _)| done).map(|done| &done.effect));
@@ -257,17 +328,19 @@ impl<E: Env> StateMachine<E> {
         }
     }
 
-    /// Waits while too many old values are in memory. A history database that fails or hangs does not stop the member.
+    /// Waits while too many old values are in memory. If the history database needs longer than one wait, apply waits again
+    /// after [`BYTES_BETWEEN_WAITS`], so that it cannot outrun it. A database that fails or hangs does not stop the member.
     async fn wait_for_archive(&mut self) {
         let reader = self.mvcc().reader();
-        let Some(due) = self.archive.take_overdue(&reader) else { return };
-        let archive = self.archive.clone();
-        // Use a separate task, so that the timeout cannot leave a move half done.
+        let superseded = reader.superseded_bytes();
+        let still_due = self.still_due.filter(|(_, since)| superseded >= since + BYTES_BETWEEN_WAITS);
+        let Some(due) = self.archive.take_overdue(&reader).or(still_due.map(|(due, _)| due)) else { return };
+        let (archive, moved) = (self.archive.clone(), self.archive.moved());
+        // A separate task, so that the timeout cannot leave a move half done. The archiver reports or repairs its errors.
         let moving = E::Runtime::spawn(async move { archive.catch_up(&reader, due).await });
-        if !matches!(E::Runtime::timeout(ARCHIVE_WAIT_MAX, moving).await, Ok(Ok(Ok(())))) {
-            // The archiver meets the same error, and reports or repairs it.
-            tracing::debug!("failed to archive old values in time; keeping them in memory");
-        }
+        let is_late = E::Runtime::timeout(ARCHIVE_WAIT_MAX, moving).await.is_err();
+        self.futile_waits = if is_late && self.archive.moved() == moved { self.futile_waits + 1 } else { 0 };
+        self.still_due = (is_late && self.futile_waits < FUTILE_WAITS_MAX).then_some((due, superseded));
     }
 
     /// Raises the cluster feature level to match the features that the state already uses.
@@ -350,27 +423,15 @@ impl<E: Env> RaftStateMachine<Config<E>> for StateMachine<E> {
     where
         Strm: Stream<Item = io::Result<EntryResponder<Config<E>>>> + Unpin + OptionalSend,
     {
-        let mut batches = entries.ready_chunks(BATCH_ENTRIES_MAX);
-        while let Some(batch) = batches.next().await {
-            let started = <E::Runtime as AsyncRuntime>::Instant::now();
-            let mut done = Vec::with_capacity(batch.len());
-            let mut failed = None;
-            for item in batch {
-                match item.and_then(|(entry, responder)| Ok((self.apply_one(entry)?, responder))) {
-                    Ok(applied) => done.push(applied),
-                    Err(error) => {
-                        failed = Some(error);
-                        break;
-                    }
-                }
+        // Except during the replay at startup, these entries lack their proposals; see `LogStore::entries_stream`.
+        let mut pending: VecDeque<_> = entries.try_collect().await?;
+        while let Some((next, _)) = pending.front() {
+            let read = self.read_next(pending.len().min(BATCH_ENTRIES_MAX)).await?;
+            if read.first().map(|entry| entry.log_id) != Some(next.log_id) {
+                return Err(io::Error::other(format!("cannot read the entry after {}", self.applied)));
             }
-            self.publish(done);
-            if started.elapsed() > SLOW_APPLY {
-                self.context.progress.slow_applies.fetch_add(1, Ordering::Relaxed);
-            }
-            if let Some(error) = failed {
-                return Err(error);
-            }
+            let responders = pending.drain(..read.len()).map(|(_, responder)| responder);
+            self.apply_batch(read.into_iter().zip(responders))?;
             self.wait_for_archive().await;
         }
         Ok(())

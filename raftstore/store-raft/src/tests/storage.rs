@@ -11,20 +11,18 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, StorageError};
 use store_env::real::{RealDisk, RealEnv, TokioRuntime};
 use store_log::{Log, LogConfig};
-use store_mvcc::WatchHub;
 
 use super::cluster::LocalNet;
 use crate::encoding::envelope::FEATURE_LEVEL;
 use crate::encoding::raft_types::{RaftLogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::storage::log_store::LogStore;
-use crate::storage::progress::Progress;
 use crate::storage::snapshots::{SnapshotData, SnapshotStore};
-use crate::storage::state_machine::{ApplyContext, LatestSnapshot, StateMachine};
+use crate::storage::state_machine::StateMachine;
 
 type Env = RealEnv<LocalNet>;
 type Config = TypeConfig<TokioRuntime>;
 
-/// Wraps the state machine to tolerate the index gaps that the suite produces.
+/// Wraps the state machine to tolerate the suite's entries, which have gaps and are not in the log.
 struct Gapped(StateMachine<Env>);
 
 impl RaftStateMachine<Config> for Gapped {
@@ -42,7 +40,7 @@ impl RaftStateMachine<Config> for Gapped {
         while let Some(item) = entries.next().await {
             let item = item?;
             self.0.expect_next(item.0.log_id.index);
-            self.0.apply(futures::stream::iter([Ok(item)])).await?;
+            self.0.apply_batch(std::iter::once(item))?;
         }
         Ok(())
     }
@@ -76,16 +74,8 @@ impl StoreBuilder<Config, LogStore<Env>, Gapped, tempfile::TempDir> for Builder 
             LogConfig { segment_bytes: 256 << 10, first_segment_bytes: 256 << 10, ..LogConfig::default() };
         let (log, _) = Log::open(&env(&dir), Path::new("log"), config).await.expect("a log");
         let snapshots = SnapshotStore::open(&self.shared).await.expect("snapshots");
-        let context = |mvcc: &store_mvcc::Mvcc| ApplyContext {
-            boot: 1,
-            feature_level: FEATURE_LEVEL,
-            feature_gate: Arc::default(),
-            hub: Arc::new(WatchHub::new(mvcc.reader())),
-            progress: Arc::new(Progress::default()),
-        };
         let archive = Arc::new(store_mvcc::Archive::in_memory());
-        let machine =
-            StateMachine::new(None, archive, context, snapshots, LatestSnapshot::default(), 1 << 10);
+        let machine = StateMachine::for_replay(None, archive, log.clone(), snapshots, FEATURE_LEVEL);
         Ok((dir, LogStore::new(log, Arc::new(AtomicU64::new(0))), Gapped(machine)))
     }
 }

@@ -29,6 +29,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "capacity::gib_2_large_secrets", run: || fill_and_empty(2048, &large_secret()) },
     Scenario { name: "capacity::gib_2_small_config_maps", run: || fill_and_empty(2048, &small_config_map()) },
     Scenario { name: "capacity::history_larger_than_memory", run: history_larger_than_memory },
+    Scenario { name: "capacity::catch_up_from_the_log", run: catch_up_from_the_log },
     Scenario { name: "capacity::restart_with_long_history", run: restart_with_long_history },
     Scenario { name: "capacity::far_above_a_new_quota", run: far_above_a_new_quota },
     Scenario { name: "capacity::random_pods", run: random_pods::fit_the_controller_process },
@@ -126,6 +127,36 @@ fn history_larger_than_memory() -> Result<()> {
         Ok(())
     })?;
     maintain_and_empty(&mut masters)
+}
+
+/// A master has missed writes of twice the size of its memory, and receives them faster than it can apply them.
+fn catch_up_from_the_log() -> Result<()> {
+    let mut masters = start(512, &[])?;
+    let mut secret = large_secret();
+    secret.object["data"]["round"] = json!("none");
+    let created = masters.api(0)?.post(secret.collection, &secret.object)?;
+    let name = created["metadata"]["name"].as_str().context("the Secret has no name")?;
+    let path = format!("{}/{name}", secret.collection);
+    step(&mut masters, "fill", |masters| fill(masters, &secret))?;
+    masters.stop(2)?;
+    step(&mut masters, "rewrite", |masters| {
+        let api = masters.api(0)?;
+        block_on(async {
+            let client = api.connect()?;
+            for round in 0..1000 {
+                // However small the patch, the log gets the whole Secret.
+                let patch = json!({"data": {"round": format!("{round:04}")}});
+                let reply = client.request(Method::PATCH, &path, Some(&patch), WAIT).await?;
+                ensure!(reply.status.is_success(), "{}", reply.text());
+            }
+            Ok(())
+        })
+    })?;
+    step(&mut masters, "catch up", |masters| {
+        restart(masters, 2)?;
+        ensure!(masters.api(2)?.get(&path)? == masters.api(0)?.get(&path)?, "the masters' Secrets differ");
+        Ok(())
+    })
 }
 
 /// A starting master reads its whole history, and must not keep the memory that it used for that.
