@@ -78,6 +78,9 @@ fn own_store() -> Result<()> {
         "--user app:secret --prefix /app/new/ --yes --workload kubernetes --duration 1s --rate 20,1000000";
     let output = run(&mut bench_store(&store, flags)?)?;
     ensure!(output.code == 1 && output.out.contains("stopped before 1000000 operations/s"), "{output:?}");
+    // The profile is taken from the layout of Cargo's target directory, which a new Cargo can change.
+    let names_profile = |profile: &str| output.err.contains(&format!(", {profile} build"));
+    ensure!(["debug", "quick", "release"].into_iter().any(names_profile), "{output:?}");
     let report = report(store.dir(), "store")?;
     let trial = &report["systems"][0]["steps"][0]["runs"][0];
     ensure!(trial["latency"]["count"] == 20 && trial["errors"] == 0, "{report}");
