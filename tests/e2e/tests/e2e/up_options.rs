@@ -59,6 +59,8 @@ fn custom_cidrs_and_domain() -> Result<()> {
     fs::write(&namespace, "")?;
     cluster.stop()?;
     ensure!(!namespace.exists(), "{} remains", namespace.display());
+    // `xebec down` removes only directories that Xebec has created, and this scenario has created that one.
+    fs::remove_dir(network::namespace::DEFAULT_DIR)?;
     let mut up = Command::new(binary()?);
     up.args(["up", "--dir", &path, "--detach", "-o", "json"]);
     let resumed = Output::from(up.env("XEBEC_AUDIT_LOG", "true").env("XEBEC_TLS_SAN", "a").output()?);
