@@ -7,6 +7,7 @@ The cluster in $KUBECONFIG must be disposable, and have one worker.
 
 import argparse
 import contextlib
+import ctypes
 import difflib
 import os
 import pathlib
@@ -24,6 +25,8 @@ INVOCATIONS_MIN = 200
 # The share of invocations that must agree.
 TARGETS = {"xebec": 0.95, "xebec without kubectl": 0.90}
 TIMEOUT_SECONDS = 300
+# From linux/prctl.h.
+PR_SET_CHILD_SUBREAPER = 36
 # The only programs in PATH besides Python, so that the host's kubectl stays out of reach.
 TOOLS = "awk base64 cat cmp curl cut diff find grep head mkdir openssl rm sed seq sh sleep sort tail tr wc xargs".split()
 
@@ -46,6 +49,20 @@ def normalize(text):
     if table:
         text = text[: table.start()] + re.sub(" +", " ", AGE.sub("AGE", text[table.start() :]))
     return text
+
+
+def adopt_orphans():
+    """Makes this process the parent of the background jobs that outlive their shell, so that it can wait for them."""
+    if ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1) != 0:
+        sys.exit("failed to become a child subreaper")
+
+
+def end_process_group(group):
+    """Kills a group and waits for it. Until a port-forward has exited, it would get the next line's connections."""
+    with contextlib.suppress(ProcessLookupError, ChildProcessError):
+        os.killpg(group, signal.SIGKILL)
+        while True:
+            os.waitpid(-group, 0)
 
 
 class Client:
@@ -93,8 +110,7 @@ class Client:
             try:
                 code = shell.wait(TIMEOUT_SECONDS)
             finally:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(shell.pid, signal.SIGKILL)
+                end_process_group(shell.pid)
             out.seek(0)
             err.seek(0)
             transcript = f"exit code {code}\n{normalize(out.read())}\nstderr:\n{normalize(err.read())}"
@@ -123,6 +139,7 @@ def main():
     parser.add_argument("--image", required=True, help="a BusyBox image")
     parser.add_argument("sections", nargs="*", help="run only these; the cluster must have seen `fixture` once")
     options = parser.parse_args()
+    adopt_orphans()
 
     total, problems = 0, 0
     agreed = dict.fromkeys(TARGETS, 0)
