@@ -83,10 +83,10 @@ impl Suite {
         Ok(Suite { admin, operator, neighbors: accounts, _webhook: backend, runtime })
     }
 
-    /// Runs each workload once, and reports all that fail.
+    /// Runs each workload once, and reports all that fail. That adds up to 125 MiB to the store's history.
     pub(crate) fn run(&self) -> Result<()> {
         let operator = &self.operator;
-        let workloads: [(&str, LocalBoxFuture<'_, Result<()>>); 9] = [
+        self.run_each(vec![
             ("small requests", traffic::small_requests(operator).boxed_local()),
             ("large lists", traffic::large_lists(operator).boxed_local()),
             ("large writes", traffic::large_writes(operator).boxed_local()),
@@ -96,7 +96,22 @@ impl Suite {
             ("a slow account", traffic::slow_account(operator, &self.neighbors).boxed_local()),
             ("webhooks that call back", webhook::updates(operator).boxed_local()),
             ("public patterns", custom_resources::public_patterns(&self.admin, operator).boxed_local()),
-        ];
+        ])
+    }
+
+    /// Runs only the workloads that add almost nothing to the store's history.
+    pub(crate) fn run_without_large_writes(&self) -> Result<()> {
+        let operator = &self.operator;
+        self.run_each(vec![
+            ("small requests", traffic::small_requests(operator).boxed_local()),
+            ("large lists", traffic::large_lists(operator).boxed_local()),
+            ("chunked bodies", traffic::chunked_bodies(operator).boxed_local()),
+            ("watches", traffic::watches(operator).boxed_local()),
+            ("public patterns", custom_resources::public_patterns(&self.admin, operator).boxed_local()),
+        ])
+    }
+
+    fn run_each(&self, workloads: Vec<(&str, LocalBoxFuture<'_, Result<()>>)>) -> Result<()> {
         let (mut durations, mut failures) = (Vec::new(), Vec::new());
         for (name, workload) in workloads {
             check_interrupt()?;

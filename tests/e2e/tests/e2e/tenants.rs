@@ -33,6 +33,9 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] =
     &[Scenario { name: "tenants::attacks_beside_heavy_use", run: attacks_beside_heavy_use }];
 
 const MEMORY_MIB_MAX: u64 = 512;
+/// This many rounds of the heavy workloads fit into a namespace's share of the history, which is 512 MiB (ADR 36).
+/// The masters are meant to slow down a tenant that writes more, so the number cannot depend on the machine's speed.
+const HEAVY_ROUNDS: usize = 4;
 
 /// In acceptance runs, longer than the time after which a silent node leaves Ready, and than the timeout of an
 /// unread response.
@@ -180,8 +183,11 @@ fn attacks_beside_heavy_use() -> Result<()> {
     let suite = Suite::prepare(&target.cluster.url("master-1")?, &target.cluster.admin_tls()?)?;
     target.attack_during(&|| {
         let until = Instant::now() + duration();
-        while Instant::now() < until {
+        for _ in 0..HEAVY_ROUNDS {
             suite.run()?;
+        }
+        while Instant::now() < until {
+            suite.run_without_large_writes()?;
         }
         Ok(())
     })?;
