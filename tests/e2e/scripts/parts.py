@@ -19,7 +19,8 @@ SCENARIO_FILES = {
     "admission": "testdata/pod-certificate-signer",
     "backups": "testdata/0.3.0 testdata/obsolete.tar.gz",
     "cli": f"kubectl-diff testdata/dashboard {DOCS}/guide/client.md",
-    "controller_faults": f"testdata/faulty-controller testdata/kuberay go/kuberay {DOCS}/guide/controller-faults.md",
+    "controller_faults": "testdata/faulty-controller go/envtest testdata/kuberay go/kuberay "
+                         f"{DOCS}/guide/controller-faults.md",
     "csi": "testdata/csi-driver",
     "devices": "testdata/device-plugin",
     "drill_files": f"testdata/pod-features.yaml {DOCS}/guide/drills.md",
