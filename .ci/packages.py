@@ -11,10 +11,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/e2e/scripts"
 from common import REPOSITORY, Failure, argument_parser, output, replace_process, run, run_main, succeeds
 
 BUILD = ["gcc", "libc6-dev", "make", "pkg-config", "protobuf-compiler", "libprotobuf-dev", "libmnl-dev", "libnftnl-dev"]
-RUN = BUILD + ["containerd", "runc", "containernetworking-plugins", "busybox-static"]
+# The last two are for drills, which build an image from BusyBox and cut the network with `nft`.
+RUN = BUILD + ["containerd", "runc", "containernetworking-plugins", "busybox-static", "nftables"]
 # The scenarios run Debian's ufw and firewalld, which need Debian's own Python. Our scripts do not use it.
-TEST = RUN + ["age", "docker-registry", "curl", "ca-certificates", "iproute2", "nftables", "iptables", "procps",
-              "e2fsprogs", "strace", "openssl", "python3"]
+TEST = RUN + ["age", "docker-registry", "curl", "ca-certificates", "iproute2", "iptables", "procps", "e2fsprogs",
+              "strace", "openssl", "python3"]
 GUEST = ["qemu-system-x86", "kmod", "cpio"]
 PACKAGING = ["help2man", "dpkg-dev", "rpm"]
 PURPOSES = {
