@@ -24,10 +24,12 @@ use client::informer::Metadata;
 use client::k8s_openapi::api::core::v1::{Namespace, Pod};
 use client::kube::ResourceExt;
 use client::{Informer, Informers, ObjectKey};
+use cluster_probes::Mutant;
 use component_base::{Impact, Job, Task, env};
 use fencing::{LABEL, Permit, Stamp, Tenure, Timing, Voters, Witnesses};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
 
 use self::files::{Markers, Order, Orders, SavedTenure};
 use self::standing::Standing;
@@ -35,10 +37,11 @@ use crate::cgroups::hierarchy::Hierarchy;
 use crate::config::KubeletConfig;
 use crate::context::NodeContext;
 use crate::pod::identity::{PodIdentity, is_static, mirrored, runtime_uid};
+use crate::pod::spec::is_terminal;
 
 const TIMING: Timing = Timing::STANDARD;
-/// The time after which a pod reports that it waits for a permit. It spans an election and several renewals.
-const PERMIT_WAIT: Duration = Duration::from_secs(10);
+/// The time after which a pod reports that it waits for the Lease. It spans an election and several renewals.
+const RENEWAL_WAIT: Duration = Duration::from_secs(10);
 /// The interval at which the worker checks the deadlines itself. It is a small part of the margin.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of pods that can be armed, which keeps their list in the Lease below the size limit of annotations. No node
@@ -62,8 +65,10 @@ pub(crate) struct Fence {
     changed: watch::Sender<()>,
     /// Notified when a pod has opted in.
     wants_arming: Arc<Notify>,
-    /// Notified when a pod is ready to be listed, so that it need not wait for the next renewal.
+    /// Notified when a pod is ready to be listed or has ended, so that it need not wait for the next renewal.
     pub(crate) wants_renewal: Notify,
+    /// When the latest acknowledged renewal was sent.
+    renewed_at: watch::Sender<Duration>,
     standing: watch::Sender<Standing>,
     /// Reports failures to write to the state directory.
     saving: Task,
@@ -157,6 +162,7 @@ impl Fence {
             changed: watch::Sender::new(()),
             wants_arming: Arc::default(),
             wants_renewal: Notify::new(),
+            renewed_at: watch::Sender::default(),
             standing,
             saving: informers.health().register(ARMING),
         });
@@ -181,6 +187,22 @@ impl Fence {
         }
     }
 
+    /// Returns whether this host may report `pod` as ended or delete it, which lets a controller replace it. A fenced pod
+    /// without a permit may be running on a clone that has taken the Lease since the last renewal, so this waits for a new one.
+    pub(crate) async fn allows_end(&self, pod: &Pod) -> bool {
+        if self.allows_start(pod) || is_terminal(pod) || Mutant::CloneSpeaksForNode.is_active() {
+            return true;
+        }
+        let (asked_at, mut renewed_at) = (env::boot_time(), self.renewed_at.subscribe());
+        self.wants_renewal.notify_one();
+        let is_renewed = timeout(RENEWAL_WAIT, renewed_at.wait_for(|sent| *sent >= asked_at)).await.is_ok();
+        if !is_renewed {
+            let pod = PodIdentity::of(pod).log_name();
+            tracing::warn!(%pod, "cannot report the end of a fenced pod until this host renews the node's lease");
+        }
+        is_renewed
+    }
+
     /// Waits until `pod` may be started. If that takes long, records an Event with the reason and returns.
     pub(crate) async fn wait_for_permit(&self, pod: &Pod) {
         let permitted = async {
@@ -188,7 +210,7 @@ impl Fence {
             self.wants_arming.notify_one();
             self.wait_until(|| self.allows_start(pod)).await;
         };
-        if tokio::time::timeout(PERMIT_WAIT, permitted).await.is_err() {
+        if timeout(RENEWAL_WAIT, permitted).await.is_err() {
             let reason = self.obstacle(pod);
             let message = format!("The pod is fenced and cannot start yet: {reason}");
             self.node.events.warning(PodIdentity::of(pod).reference(None), "FenceNotArmed", message);
@@ -208,7 +230,7 @@ impl Fence {
                 tracing::warn!(uid, "stopped fenced pod because this host has not renewed the node's lease");
             }
             reported = expired;
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 

@@ -4,11 +4,13 @@
 //! Raft itself is openraft's, and is modeled by its rules from the paper. `history` explores bootstrap, lost data
 //! directories and replacement, `lease` explores time, restarts and transfers, and `reads` explores late answers to a
 //! deposed leader. `fence` and `promises` explore fenced pods with and without a quorum, and `clones` copies of their
-//! worker. `restores` explores competing restores, and `pre_votes` competing candidates.
+//! worker. `endings` explores which copy may end a pod. `restores` explores competing restores, and `pre_votes`
+//! competing candidates.
 //!
 //! Each model can be checked with one [`Rule`] left out, which must make it fail.
 
 mod clones;
+mod endings;
 mod fence;
 mod history;
 mod lease;
@@ -126,6 +128,10 @@ pub enum Rule {
     PromisesGoToOneCopy,
     /// Of two halves of the witnesses, only one decides a round.
     TiesAreBroken,
+    /// A worker ends a fenced pod only with that pod's permit, or after a renewal.
+    EndNeedsPermitOrRenewal,
+    /// That renewal is sent after the decision to end the pod. An earlier one does not count, even if it has not run out.
+    RenewalFollowsDecision,
     /// A master saves the record of a successor before it confirms.
     SuccessorIsSaved,
     /// A master confirms to a successor only after its store has stopped.
@@ -194,6 +200,8 @@ impl Rule {
         Rule::PromisesGoToOneCopy,
         Rule::TiesAreBroken,
     ];
+    /// The rules that [`check_endings`] depends on.
+    pub const ENDINGS: [Rule; 2] = [Rule::EndNeedsPermitOrRenewal, Rule::RenewalFollowsDecision];
     /// The rules that [`check_promises`] depends on.
     pub const PROMISES: [Rule; 10] = [
         Rule::VotersAreSavedFirst,
@@ -293,6 +301,11 @@ pub fn check_promises(bounds: Bounds) -> Outcome {
 /// Checks that two copies of a worker have permits at once only during the documented overlap.
 pub fn check_clones(bounds: Bounds) -> Outcome {
     search(clones::Clones(bounds), bounds)
+}
+
+/// Checks that no copy of a worker ends a terminating pod that another still runs. Only the terms in `bounds` limit the search.
+pub fn check_endings(bounds: Bounds) -> Outcome {
+    search(endings::Endings(bounds), bounds)
 }
 
 /// Checks that a restored cluster never commits beside another, and that a split outside the assumptions ends.

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use model::{
-    Bounds, Outcome, check_clones, check_fence, check_history, check_lease, check_pre_votes, check_promises,
-    check_reads, check_restores,
+    Bounds, Outcome, check_clones, check_endings, check_fence, check_history, check_lease, check_pre_votes,
+    check_promises, check_reads, check_restores,
 };
 
 type Search = fn(Bounds) -> Outcome;
@@ -17,9 +17,10 @@ fn main() -> ExitCode {
         eprintln!("usage: model VOTERS TERMS FAULTS [MINUTES]\nVOTERS is 3 or 5. The models share MINUTES.");
         return ExitCode::from(2);
     };
-    let searches: [(&str, Search, u8); 8] = [
+    let searches: [(&str, Search, u8); 9] = [
         ("pre-votes", check_pre_votes, 0),
         ("reads", check_reads, 0),
+        ("endings", check_endings, 0),
         ("fence", check_fence, *faults),
         ("promises", check_promises, *faults),
         // Each further fault multiplies the states of this model by about seven.

@@ -1,8 +1,8 @@
 //! Checks the models exhaustively for three voters, and that each rule is needed.
 
 use model::{
-    Bounds, Outcome, Rule, check_clones, check_fence, check_history, check_lease, check_pre_votes,
-    check_promises, check_reads, check_restores,
+    Bounds, Outcome, Rule, check_clones, check_endings, check_fence, check_history, check_lease,
+    check_pre_votes, check_promises, check_reads, check_restores,
 };
 
 /// Some rules matter only after two faults. `make acceptance` does the whole search with that many, which takes minutes.
@@ -59,6 +59,15 @@ fn promises_hold_off_fencing_only_with_every_rule() {
 fn one_copy_of_a_worker_has_permits_only_with_every_rule() {
     let bounds = Bounds { voters: 2, terms: 1, faults: 1, without: None, time: None };
     check(check_clones, bounds, &Rule::CLONES);
+}
+
+#[test]
+fn no_copy_ends_a_pod_that_another_runs_only_with_every_rule() {
+    check(
+        check_endings,
+        Bounds { voters: 3, terms: 2, faults: 0, without: None, time: None },
+        &Rule::ENDINGS,
+    );
 }
 
 /// Each search is deep in one direction. `make acceptance` combines three voters, two restores and a fault.

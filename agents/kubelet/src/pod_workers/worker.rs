@@ -531,16 +531,17 @@ impl Worker {
     }
 
     async fn report(&mut self, desired: &DesiredPod, observed: &Observed, now: Timestamp) -> SyncResult {
-        match self.current_status(desired, observed, now) {
-            Some((published, status)) => {
-                let has_run = matches!(status.phase.as_deref(), Some("Running" | "Succeeded"));
-                if let Some(since) = self.starting_since.take_if(|_| has_run) {
-                    metrics::POD_START_DURATION.with([]).observe(since.elapsed().as_secs_f64());
-                }
-                self.status_manager.report(&self.node.client, published, status).await
-            }
-            None => SyncResult::Synced,
+        let Some((published, status)) = self.current_status(desired, observed, now) else {
+            return SyncResult::Synced;
+        };
+        let has_run = matches!(status.phase.as_deref(), Some("Running" | "Succeeded"));
+        if let Some(since) = self.starting_since.take_if(|_| has_run) {
+            metrics::POD_START_DURATION.with([]).observe(since.elapsed().as_secs_f64());
         }
+        if is_final(&status) && !self.shared.fence.allows_end(&desired.pod).await {
+            return SyncResult::Retry;
+        }
+        self.status_manager.report(&self.node.client, published, status).await
     }
 
     /// Returns the current status and the API object to write it to, or `None` if there is nothing to report.
@@ -558,9 +559,8 @@ impl Worker {
             if is_static(&desired.pod) { desired.mirror.as_deref()? } else { desired.pod.as_ref() };
         let reported = self.status_manager.last_reported(published);
         let terminating = self.terminating_since.is_some();
-        let is_finished = matches!(reported.phase.as_deref(), Some("Succeeded" | "Failed"));
         // The final status has already been reported, and the runtime has nothing to add.
-        if terminating && is_finished && observed.is_empty() {
+        if terminating && is_final(&reported) && observed.is_empty() {
             return None;
         }
         let status = status(&StatusInputs {
@@ -575,7 +575,7 @@ impl Worker {
             now,
         });
         // Release the resources first, since the scheduler may reuse them as soon as it sees this status.
-        if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+        if is_final(&status) {
             self.shared.admitted.remove(uid(&desired.pod));
             self.shared.devices.expect_release(uid(&desired.pod));
         }
@@ -1140,6 +1140,9 @@ impl Worker {
         if desired.gone {
             return StepResult::Finished;
         }
+        if !self.shared.fence.allows_end(&desired.pod).await {
+            return StepResult::Failed;
+        }
         match self.node.delete_pod(&identity).await {
             Ok(()) => StepResult::Finished,
             Err(error) => {
@@ -1148,6 +1151,10 @@ impl Worker {
             }
         }
     }
+}
+
+fn is_final(status: &PodStatus) -> bool {
+    matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
 }
 
 /// Returns how long the status update may be deferred, or `None` if these are not a new pod's first steps.

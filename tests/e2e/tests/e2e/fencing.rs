@@ -15,7 +15,7 @@ use e2e::{Cluster, Kubectl, Scenario, eventually, host, host_state, is_acceptanc
 use serde_json::{Value, json};
 
 use crate::fixtures::{
-    TIMEOUT, create_namespace, get, object, pod, template, wait_for_event, wait_for_value,
+    TIMEOUT, create_namespace, deny_updates, get, object, pod, template, wait_for_event, wait_for_value,
 };
 use crate::networking::routed::FarWorker;
 use crate::stress::disk::OnImage;
@@ -33,6 +33,7 @@ pub(crate) const ACCEPTANCE_SCENARIOS: &[Scenario] = &[
     Scenario { name: "fencing::full_disks", run: full_disks },
     Scenario { name: "fencing::volume_moves", run: volume_moves },
     Scenario { name: "fencing::unusable_device", run: unusable_device },
+    Scenario { name: "fencing::pods_end_without_renewals", run: pods_end_without_renewals },
     Scenario { name: "fencing::cloned_disk", run: copies::cloned_disk },
     Scenario { name: "fencing::cloned_memory", run: copies::cloned_memory },
     Scenario { name: "fencing::cloned_without_quorum", run: copies::cloned_without_quorum },
@@ -435,6 +436,38 @@ fn unusable_device() -> Result<()> {
     );
     fixture.kubectl.ok(&["label", "pod", "writer-0", "xebec.io/fencing=false"])?;
     fixture.wait_for_writers(1)
+}
+
+/// A worker that cannot renew its Lease may have lost it to a clone, so it ends only the pods that no clone can be running.
+fn pods_end_without_renewals() -> Result<()> {
+    let fixture = Fixture::new("1", "1")?;
+    let Fixture { cluster, kubectl, .. } = &fixture;
+    let image = cluster.registry()?;
+    let create = |name: &str, is_fenced: bool| {
+        let spec = json!({"terminationGracePeriodSeconds": 1});
+        let mut pod: Value = serde_json::from_str(&pod(name, &image, &["sleep", "3600"], &spec))?;
+        pod["metadata"]["labels"] = json!({"xebec.io/fencing": is_fenced.to_string()});
+        kubectl.apply(&pod.to_string())
+    };
+    for (name, is_fenced) in [("plain", false), ("permitted", true)] {
+        create(name, is_fenced)?;
+        wait_for_value(kubectl, &["pod", name], ".status.phase", "Running")?;
+    }
+    deny_updates(kubectl, "coordination.k8s.io", &["leases"], "request.namespace == 'kube-node-lease'")?;
+    eventually("renewals fail", TIMEOUT, || {
+        let patched =
+            kubectl.within("kube-node-lease").ok(&["label", "lease", "--all", "--overwrite", "a=b"]);
+        ensure!(patched.is_err(), "the policy is not in effect");
+        Ok(())
+    })?;
+    create("unpermitted", true)?;
+    wait_for_value(kubectl, &["pod", "unpermitted"], ".spec.nodeName", &cluster.workers()?[0])?;
+    kubectl.ok(&["delete", "pods", "--all", "--wait=false"])?;
+    wait_for_value(kubectl, &["pods"], ".items[*].metadata.name", "unpermitted")?;
+    std::thread::sleep(SILENCE);
+    ensure!(get(kubectl, &["pod", "unpermitted"], ".status.phase")? == "Pending", "the pod has ended");
+    kubectl.ok(&["delete", "validatingadmissionpolicybinding", "no"])?;
+    wait_for_value(kubectl, &["pods"], ".items[*].metadata.name", "")
 }
 
 /// softdog logs the reset instead of performing it. Only the failure of the enforcer causes one.

@@ -115,6 +115,18 @@ pub(crate) fn template(image: &str, script: &str, more: &Value) -> Value {
     template
 }
 
+/// Rejects updates of the `resources` in an API `group` if the CEL expression `when` holds, until the policy binding `no` is deleted.
+pub(crate) fn deny_updates(kubectl: &Kubectl, group: &str, resources: &[&str], when: &str) -> Result<()> {
+    const ADMISSION: &str = "admissionregistration.k8s.io/v1";
+    let rule =
+        json!({"apiGroups": [group], "apiVersions": ["*"], "operations": ["UPDATE"], "resources": resources});
+    let validation = json!({"expression": format!("!({when})"), "message": "not now"});
+    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]});
+    let binding = json!({"policyName": "no", "validationActions": ["Deny"]});
+    kubectl.apply(&object(ADMISSION, "ValidatingAdmissionPolicy", "no", policy))?;
+    kubectl.apply(&object(ADMISSION, "ValidatingAdmissionPolicyBinding", "no", binding)).map(drop)
+}
+
 /// Returns a base64-encoded CSR for a new key.
 pub(crate) fn certificate_request(subject: &str) -> Result<String> {
     let script = "openssl req -new -newkey rsa:2048 -nodes -keyout /dev/null -subj \"$0\" | base64 -w0";

@@ -11,7 +11,7 @@ use testbed::process::ChildGuard;
 
 use crate::controller_process::controller_process;
 use crate::fixtures::{
-    TIMEOUT, create_namespace, expect_rejection, get, object, pod, shared_with, wait_for_event,
+    TIMEOUT, create_namespace, deny_updates, expect_rejection, get, object, pod, shared_with, wait_for_event,
     wait_for_value,
 };
 
@@ -69,17 +69,6 @@ fn wait_for_message(kubectl: &Kubectl, pod: &str, part: &str) -> Result<()> {
     })
 }
 
-/// Rejects updates of `resources` if the CEL expression `when` holds, until the policy binding `no` is deleted.
-fn deny_updates(kubectl: &Kubectl, resources: &[&str], when: &str) -> Result<()> {
-    const ADMISSION: &str = "admissionregistration.k8s.io/v1";
-    let rule = json!({"apiGroups": ["resource.k8s.io"], "apiVersions": ["*"], "operations": ["UPDATE"], "resources": resources});
-    let validation = json!({"expression": format!("!({when})"), "message": "not now"});
-    let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]});
-    let binding = json!({"policyName": "no", "validationActions": ["Deny"]});
-    kubectl.apply(&object(ADMISSION, "ValidatingAdmissionPolicy", "no", policy))?;
-    kubectl.apply(&object(ADMISSION, "ValidatingAdmissionPolicyBinding", "no", binding)).map(drop)
-}
-
 fn lifecycle() -> Result<()> {
     let cluster = shared_with(ONE_OF_EACH)?;
     let kubectl = install(&cluster, "gpu")?;
@@ -88,7 +77,7 @@ fn lifecycle() -> Result<()> {
     wait_for_value(&kubectl, &["quota", "q"], ".status.used.*", "0")?;
 
     // An allocation that could not be written does not keep its device.
-    deny_updates(&kubectl, &["resourceclaims/status"], "true")?;
+    deny_updates(&kubectl, "resource.k8s.io", &["resourceclaims/status"], "true")?;
     kubectl.apply(&claimant("first", "none"))?;
     wait_for_message(&kubectl, "first", "not now")?;
     kubectl.ok(&["delete", "validatingadmissionpolicybinding", "no"])?;
