@@ -18,6 +18,8 @@ pub enum Mutant {
     CloneRenewsLease,
     /// A clone that waits for the Lease still updates and deletes the node's pods.
     CloneSpeaksForNode,
+    /// A worker ends a fenced pod without checking that it still holds the Lease.
+    FormerHolderEndsPod,
     /// A restored master does not wait for the former masters, and they do not stop.
     RestoreMakesTwoClusters,
     /// Workers reject a leader with a lower term, although a restore starts the terms again.
@@ -62,9 +64,10 @@ pub enum Mutant {
 
 impl Mutant {
     /// All mutants, with the blind ones last.
-    pub const ALL: [Mutant; 22] = [
+    pub const ALL: [Mutant; 23] = [
         Mutant::CloneRenewsLease,
         Mutant::CloneSpeaksForNode,
+        Mutant::FormerHolderEndsPod,
         Mutant::RestoreMakesTwoClusters,
         Mutant::LeadersOrderedByTerm,
         Mutant::LapseStopsControllers,
@@ -92,6 +95,7 @@ impl Mutant {
     pub const fn origin(self) -> &'static str {
         match self {
             Mutant::CloneRenewsLease | Mutant::CloneSpeaksForNode => "dbca3e7f",
+            Mutant::FormerHolderEndsPod => "745cd005",
             Mutant::RestoreMakesTwoClusters | Mutant::StatusMissesSecondCluster => "a2a69d95",
             Mutant::LeadersOrderedByTerm => "d132b96b",
             Mutant::LapseStopsControllers => "19cbff2c",

@@ -190,7 +190,8 @@ impl Fence {
     /// Returns whether this host may report `pod` as ended or delete it, which lets a controller replace it. A fenced pod
     /// without a permit may be running on a clone that has taken the Lease since the last renewal, so this waits for a new one.
     pub(crate) async fn allows_end(&self, pod: &Pod) -> bool {
-        if self.allows_start(pod) || is_terminal(pod) || Mutant::CloneSpeaksForNode.is_active() {
+        let mutants = [Mutant::CloneSpeaksForNode, Mutant::FormerHolderEndsPod];
+        if self.allows_start(pod) || is_terminal(pod) || mutants.into_iter().any(Mutant::is_active) {
             return true;
         }
         let (asked_at, mut renewed_at) = (env::boot_time(), self.renewed_at.subscribe());

@@ -92,11 +92,10 @@ impl<'a> Injection<'a> {
 
     /// Requires `xebec status` to notice that `nodes` are out of action.
     pub(super) fn expect_notice(&mut self, nodes: &[Arc<Node>]) {
-        let limit = |node: &Arc<Node>| {
-            let Some(machine) = node.machine() else { return MASTER_UNNOTICED_MAX };
-            let is_fenced =
-                machine.runs().iter().any(|run| run.ended.is_none() && run.pod.starts_with(FENCED));
-            if is_fenced { FENCED_WORKER_UNNOTICED_MAX } else { WORKER_UNNOTICED_MAX }
+        let limit = |node: &Arc<Node>| match node.machine() {
+            None => MASTER_UNNOTICED_MAX,
+            Some(_) if runs_fenced_pod(node) => FENCED_WORKER_UNNOTICED_MAX,
+            Some(_) => WORKER_UNNOTICED_MAX,
         };
         self.unnoticed_max = nodes.iter().map(limit).min();
     }
@@ -153,6 +152,11 @@ impl Drop for Injection<'_> {
     fn drop(&mut self) {
         self.end();
     }
+}
+
+pub(super) fn runs_fenced_pod(node: &Node) -> bool {
+    let mut runs = node.machine().into_iter().flat_map(|machine| machine.runs());
+    runs.any(|run| run.ended.is_none() && run.pod.starts_with(FENCED))
 }
 
 pub(super) fn indexes(nodes: &[Arc<Node>]) -> Vec<usize> {

@@ -10,18 +10,23 @@ use cluster::networking::Networking;
 use drill::api::Api;
 use drill::leases::LeaseWatch;
 use drill::traffic::Load;
+use http::Method;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
-use super::injection::Injection;
+use super::injection::{Injection, runs_fenced_pod};
+use super::network::links_around;
 use crate::node::Stop;
 use crate::scenario::context::Context;
-use crate::scenario::workload::{self, FENCED};
+use crate::scenario::workload::{self, FENCED, PODS};
+use crate::world::Process;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the operator keeps trying to remove a master. Other faults may be in the way for minutes.
 const REMOVAL_TIMEOUT: Duration = Duration::from_mins(10);
+/// The time within which a worker reconnects after a partition.
+const RETURN_TIME_SECONDS: u64 = 8;
 
 pub(super) async fn corrupt(fault: &mut Injection<'_>) -> Result<()> {
     let masters = [fault.master()];
@@ -99,6 +104,9 @@ async fn is_member(context: &Context, name: &str) -> Result<bool> {
 
 /// Boots a copy of a worker's disk, and often replaces the fenced pods while both run.
 pub(super) async fn clone_worker(fault: &mut Injection<'_>) -> Result<()> {
+    if fault.random.bool() {
+        return clone_absent_worker(fault).await;
+    }
     let workers = [fault.worker()];
     let clone = fault.context.cluster.add_clone(&workers[0])?;
     clone.start();
@@ -108,6 +116,32 @@ pub(super) async fn clone_worker(fault: &mut Injection<'_>) -> Result<()> {
         workload::delete_pods(fault.context, FENCED).await;
     }
     sleep(fault.duration / 2).await;
+    clone.power_off()
+}
+
+/// Lets a clone take over from a worker that is cut off or paused. The original returns while fenced pods terminate.
+async fn clone_absent_worker(fault: &mut Injection<'_>) -> Result<()> {
+    // Without fenced pods, a worker loses its Lease at once and notices that late.
+    let candidates = [fault.worker(), fault.worker(), fault.worker()];
+    let workers = [candidates.iter().find(|node| !runs_fenced_pod(node)).unwrap_or(&candidates[0]).clone()];
+    let clone = fault.context.cluster.add_clone(&workers[0])?;
+    let paused = workers[0].process().filter(|_| fault.random.bool() && fault.claim(&workers));
+    match &paused {
+        Some(process) => process.pause(),
+        None => fault.cut(links_around(fault, &workers)),
+    }
+    clone.start();
+    fault.begin(if paused.is_some() { "pause and clone" } else { "cut off and clone" }, &workers);
+    sleep(fault.duration / 2).await;
+    // This moves some of them to the clone.
+    workload::delete_pods(fault.context, FENCED).await;
+    sleep(fault.milliseconds(4_000..6_000)).await;
+    let slow_deletion =
+        format!("{PODS}?labelSelector=app%3D{FENCED}&gracePeriodSeconds={RETURN_TIME_SECONDS}");
+    workload::send(fault.context, Method::DELETE, &slow_deletion, None).await;
+    paused.iter().for_each(Process::resume);
+    fault.cut(Vec::new());
+    sleep((fault.duration / 2).max(Duration::from_secs(RETURN_TIME_SECONDS))).await;
     clone.power_off()
 }
 
