@@ -5,7 +5,7 @@
 pub(crate) mod machine;
 pub(crate) mod volumes;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use k8s_cri::v1 as cri;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::admission::fit::{AdmittedPods, has_started};
+use crate::admission::fit::AdmittedPods;
 use crate::cgroups;
 use crate::cgroups::hierarchy::Hierarchy;
 use crate::context::NodeContext;
@@ -179,11 +179,7 @@ pub(crate) async fn track_volumes(
 ) {
     let mut snapshots = stats.watch();
     while snapshots.changed().await.is_ok() {
-        // These need not be running: a pod whose volume is full often crashes.
-        let listed = pods.list();
-        let started: HashSet<&str> =
-            listed.iter().filter(|pod| has_started(pod)).map(|pod| runtime_uid(pod)).collect();
-        stats.volumes.track(&manager, &admitted.list(), |uid| started.contains(uid));
+        stats.volumes.track(&manager, &admitted.list(), &pods.list());
     }
 }
 

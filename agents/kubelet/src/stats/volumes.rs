@@ -4,7 +4,7 @@
 //! Each volume has a task of its own, and readers see only finished measurements. A mount that hangs therefore costs
 //! one thread and its own sample.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use transport::BoxError;
 
+use crate::admission::fit::has_started;
 use crate::pod::identity::{PodIdentity, runtime_uid};
 use crate::volumes::manager::{Meter, VolumeManager, used_external};
 use crate::volumes::usage::Usage;
@@ -49,16 +50,16 @@ struct Tracked {
 pub(crate) struct VolumeStats(Mutex<BTreeMap<String, Vec<Tracked>>>);
 
 impl VolumeStats {
-    /// Measures the volumes of `pods` from when `is_set_up` holds for their UID, and no others.
-    pub(super) fn track(
-        &self,
-        manager: &Arc<VolumeManager>,
-        pods: &[Arc<Pod>],
-        is_set_up: impl Fn(&str) -> bool,
-    ) {
+    /// Measures the volumes of the `admitted` pods from when their status in `published` shows a start, and no others.
+    /// The pods need not be running, because a pod whose volume is full often crashes.
+    // When this was inlined, rustc 1.100.1 compiled its caller in either of two ways, so builds were not reproducible.
+    #[inline(never)]
+    pub(super) fn track(&self, manager: &Arc<VolumeManager>, admitted: &[Arc<Pod>], published: &[Arc<Pod>]) {
+        let started: BTreeSet<&str> =
+            published.iter().filter(|pod| has_started(pod)).map(|pod| runtime_uid(pod)).collect();
         let mut tracked = self.0.lock();
-        tracked.retain(|uid, _| pods.iter().any(|pod| runtime_uid(pod) == uid));
-        for pod in pods.iter().filter(|pod| is_set_up(runtime_uid(pod))) {
+        tracked.retain(|uid, _| admitted.iter().any(|pod| runtime_uid(pod) == uid));
+        for pod in admitted.iter().filter(|pod| started.contains(runtime_uid(pod))) {
             let start = |volume: &Volume| {
                 let (sender, latest) = watch::channel(None);
                 let task =
