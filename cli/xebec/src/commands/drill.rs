@@ -181,7 +181,7 @@ fn list() -> Result<String> {
 }
 
 fn open(dir: &LocalDirArgs) -> Result<LocalCluster> {
-    require_root()?;
+    check_host()?;
     LocalCluster::open(&dir.resolve()?)
 }
 
@@ -224,8 +224,10 @@ fn heal(args: &Heal) -> Result<Verdict> {
     Ok(verdict)
 }
 
-fn require_root() -> Result<()> {
+fn check_host() -> Result<()> {
     ensure!(Uid::effective().is_root(), "drills require root to partition the network; run with sudo");
+    let nft = std::process::Command::new("nft").arg("--version").output();
+    nft.context("drills require the program nft to partition the network; install the package nftables")?;
     Ok(())
 }
 
@@ -260,7 +262,7 @@ fn drill(run: &Run) -> Result<Verdict> {
         return Ok(Verdict::Pass);
     }
     if !run.live {
-        require_root()?;
+        check_host()?;
     }
     confirm_live(&options, run.yes, &print)?;
     let (mut runs, mut verdict) = (Vec::new(), Verdict::Pass);

@@ -35,7 +35,7 @@ pub(super) async fn resolve(api: &Api, at: PointInTime) -> Result<u64> {
     if let Some(reason) = start["truncated"].as_str()
         && since > FIRST_REVISION
     {
-        bail!("{reason}; restore a backup, and keep more with the masters' --history-retention");
+        bail!("{reason}; start at revision {since} or later, or restore an older backup");
     }
     let newest = revision(api).await?;
     ensure!(since <= newest, "revision {since} does not exist yet: the newest is {newest}");

@@ -4,6 +4,7 @@ use anyhow::Result;
 use clap::Args;
 use cluster::backup::backup_file::BackupFile;
 use cluster::backup::location::Location;
+use ctl::terminal;
 use serde_json::json;
 
 use crate::flags::verify::VerifyArgs;
@@ -24,9 +25,16 @@ pub(crate) struct Ls {
 impl Ls {
     pub(super) async fn run(&self) -> Result<()> {
         let (mut backups, mut lines) = (Vec::new(), Vec::new());
-        let dir = self.backups.clone().unwrap_or_else(|| Location::Local(self.verify.dir().join("backups")));
+        let scheduled = self.verify.dir().join("backups");
+        // A master creates that directory for its first backup.
+        let is_new = self.backups.is_none() && self.verify.dir().is_dir() && !scheduled.try_exists()?;
+        let dir = self.backups.clone().unwrap_or(Location::Local(scheduled));
         let options = self.verify.options()?;
-        for name in dir.list().await? {
+        let names = if is_new { Vec::new() } else { dir.list().await? };
+        if names.is_empty() {
+            terminal::notice(&format!("no backups in {dir}"));
+        }
+        for name in names {
             let location = dir.join(&name);
             match BackupFile::read(&location, &options).await {
                 Ok(file) => {
