@@ -3,7 +3,7 @@
 //! The real kubelet's code builds and writes its Node, its Lease and the status of its pods, from what a fake runtime
 //! reports: that every container runs at once. It has no pod workers, so it sets up no volumes and records no Events.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -156,13 +156,7 @@ impl HollowKubelet {
 }
 
 fn node_status(config: &KubeletConfig, old: &NodeStatus) -> NodeStatus {
-    let seen = NodeObservation {
-        readiness: Ok(Readiness::default()),
-        images: Vec::new(),
-        pressures: BTreeSet::new(),
-        is_shutting_down: false,
-        problems: Vec::new(),
-    };
+    let seen = NodeObservation::idle(Readiness::default());
     let allocatable = MACHINE.unreserved(NodeResources::default());
     let status = status::status(config, &MACHINE, allocatable, &seen, old, env::now());
     // With an address, the real nodes of the cluster would route to this one.

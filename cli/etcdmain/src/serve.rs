@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
-use clap::{Args, Command, ValueEnum};
+use clap::{Args, Command, Parser, ValueEnum};
 use cluster::flags::timeouts::TimeoutArgs;
 use cluster::pki::reloading;
 use cluster::systemd;
@@ -26,7 +26,7 @@ const CLIENT_URL: &str = "http://localhost:2379";
 const PEER_URL: &str = "http://localhost:2380";
 
 /// Flags of a store member. They are named after etcd's and read the same environment variables.
-#[derive(Args, Clone, Debug)]
+#[derive(Parser, Clone, Debug)]
 pub struct StoreArgs {
     /// Name of this member.
     #[arg(long, env = "ETCD_NAME", default_value = "default")]
@@ -332,20 +332,12 @@ async fn start_etcd_api(args: &StoreArgs, store: &Store, listen: Vec<Listen>) ->
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
     const CLUSTER: &str = "a=http://127.0.0.1:1,b=http://127.0.0.1:2,c=http://127.0.0.1:3";
 
-    #[derive(Parser)]
-    struct TestCli {
-        #[command(flatten)]
-        args: StoreArgs,
-    }
-
     fn args(flags: &[&str]) -> Result<StoreArgs> {
-        Ok(TestCli::try_parse_from([&["store"], flags].concat())?.args)
+        Ok(StoreArgs::try_parse_from([&["store"], flags].concat())?)
     }
 
     fn cluster(flags: &[&str]) -> Result<Cluster> {

@@ -48,13 +48,7 @@ pub(crate) fn object(
         labels.insert(key.to_owned(), value.to_owned());
     }
     let unchecked = "container runtime status check may not have completed yet".to_owned();
-    let starting = NodeObservation {
-        readiness: Ok(Readiness { runtime: Some(unchecked), ..Readiness::default() }),
-        images: Vec::new(),
-        pressures: BTreeSet::new(),
-        is_shutting_down: false,
-        problems: Vec::new(),
-    };
+    let starting = NodeObservation::idle(Readiness { runtime: Some(unchecked), ..Readiness::default() });
     let mut annotations = BTreeMap::new();
     if config.has_local_path {
         annotations.insert(LOCAL_PATH_DIR.to_owned(), config.local_path_dir.display().to_string());
@@ -93,6 +87,14 @@ pub(crate) struct NodeObservation {
     pub(crate) is_shutting_down: bool,
     /// The conditions of the continuous checks.
     pub(crate) problems: Vec<problem_detector::Condition>,
+}
+
+impl NodeObservation {
+    /// Describes a node without images, pressure or problems.
+    pub(crate) fn idle(readiness: Readiness) -> NodeObservation {
+        let (images, pressures, problems) = Default::default();
+        NodeObservation { readiness: Ok(readiness), images, pressures, is_shutting_down: false, problems }
+    }
 }
 
 /// Builds the current status. Unchanged conditions keep their transition times from `old`.

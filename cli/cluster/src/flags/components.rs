@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result, ensure};
-use clap::{Args, ValueEnum};
+use clap::{Args, Parser, ValueEnum};
 use network::Subnet;
 
 use crate::components::{CloudProvider, Component, Components};
@@ -45,7 +45,7 @@ pub fn worker_args(components: &Components) -> Vec<String> {
 }
 
 /// The flags of `xebec master` and `xebec up`.
-#[derive(Args, Clone, Debug)]
+#[derive(Parser, Clone, Debug)]
 pub struct ComponentArgs {
     #[command(flatten)]
     switches: SwitchArgs,
@@ -169,14 +169,9 @@ mod tests {
 
     #[test]
     fn pools_are_validated() {
-        #[derive(clap::Parser)]
-        struct TestCli {
-            #[command(flatten)]
-            components: ComponentArgs,
-        }
         let check = |flags: &str, expected: &str| {
             let line = format!("master --load-balancer-pool {flags}");
-            let args = <TestCli as clap::Parser>::parse_from(line.split(' ')).components;
+            let args = ComponentArgs::parse_from(line.split(' '));
             let found = match args.apply(
                 Components::default(),
                 &Networking::default(),

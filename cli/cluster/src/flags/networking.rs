@@ -10,7 +10,7 @@ use crate::networking::{API_PORT, NODE_CIDR_PREFIX, Networking};
 ///
 /// A host can route a CIDR to only one cluster, so each additional cluster gets different defaults: cluster 2
 /// uses 10.98.0.0/16 for Services and 10.162.0.0/16 for pods.
-#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Parser)]
 pub struct NetworkingArgs {
     /// CIDR for Service cluster IPs [default: 10.96.0.0/16; differs for each additional cluster on this
     /// host].
@@ -109,15 +109,10 @@ mod tests {
 
     #[test]
     fn invalid_networking_flags_are_rejected() {
-        #[derive(clap::Parser, Debug)]
-        struct TestCli {
-            #[command(flatten)]
-            networking: NetworkingArgs,
-        }
         let check = |flags: &[&str], expected: &str| {
-            let read = <TestCli as clap::Parser>::try_parse_from([&["up"], flags].concat());
+            let read = <NetworkingArgs as clap::Parser>::try_parse_from([&["up"], flags].concat());
             let result = match read {
-                Ok(line) => line.networking.for_cluster(0).map_err(|error| error.to_string()),
+                Ok(args) => args.for_cluster(0).map_err(|error| error.to_string()),
                 Err(error) => Err(error.to_string()),
             };
             let error = result.expect_err(expected);

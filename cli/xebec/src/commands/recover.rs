@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Parser};
 use cluster::bootstrap::recovery::{LocalSurvivors, Options, data_dirs};
 use cluster::bootstrap::restore::display_name;
 use cluster::files;
@@ -24,7 +24,7 @@ use crate::output::table;
 ///
 /// Use --plan to compare the surviving members, then --execute to create a new cluster from the most up-to-date
 /// one.
-#[derive(Args, Clone, Debug)]
+#[derive(Parser, Clone, Debug)]
 #[command(group = ArgGroup::new("mode").required(true))]
 pub(crate) struct Recover {
     /// Show the survivors and the recovery plan without changing anything.
@@ -151,20 +151,11 @@ fn write_table(out: &mut impl Write, survivors: &[Survivor]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
-
-    #[derive(Parser)]
-    struct TestCli {
-        #[command(flatten)]
-        recover: Recover,
-    }
 
     #[test]
     fn missing_survivors_error_names_the_flags() {
-        let line = TestCli::parse_from(["recover", "--plan"]);
-        let error = run(&line.recover).expect_err("no survivors").to_string();
+        let error = run(&Recover::parse_from(["recover", "--plan"])).expect_err("no survivors").to_string();
         assert!(error.contains("--dir") && error.contains("--from"), "{error}");
     }
 }

@@ -1,7 +1,7 @@
 //! `xebec token`: manages join tokens. The upstream counterpart is `kubeadm token`.
 
 use anyhow::Result;
-use clap::{Args, Subcommand};
+use clap::{Args, Parser, Subcommand};
 use cluster::clients::admin::{Admin, Masters};
 use cluster::clients::tokens::{self, Role};
 use cluster::flags::duration::signed_duration;
@@ -31,7 +31,7 @@ pub(crate) struct Delete {
 }
 
 /// Create a join token and print it.
-#[derive(Args, Debug)]
+#[derive(Parser, Debug)]
 pub(crate) struct Create {
     #[command(flatten)]
     common: AdminArgs,
@@ -110,20 +110,11 @@ async fn delete(admin: &Admin, token: &str) -> Result<(Value, String)> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
-
-    #[derive(Parser)]
-    struct TestCli {
-        #[command(flatten)]
-        create: Create,
-    }
 
     #[test]
     fn only_a_zero_ttl_may_omit_the_unit() {
-        let ttl =
-            |text| TestCli::try_parse_from(["create", "--ttl", text]).ok().and_then(|line| line.create.ttl);
+        let ttl = |text| Create::try_parse_from(["create", "--ttl", text]).ok().and_then(|create| create.ttl);
         assert_eq!(ttl("0"), Some(SignedDuration::ZERO));
         assert_eq!(ttl("90m"), Some(SignedDuration::from_secs(90 * 60)));
         assert_eq!(ttl("90"), None);
