@@ -65,10 +65,8 @@ pub(crate) struct Fence {
     changed: watch::Sender<()>,
     /// Notified when a pod has opted in.
     wants_arming: Arc<Notify>,
-    /// Notified when a pod is ready to be listed or has ended, so that it need not wait for the next renewal.
+    /// Notified when a pod is ready to be listed, so that it need not wait for the next renewal.
     pub(crate) wants_renewal: Notify,
-    /// When the latest acknowledged renewal was sent.
-    renewed_at: watch::Sender<Duration>,
     standing: watch::Sender<Standing>,
     /// Reports failures to write to the state directory.
     saving: Task,
@@ -83,6 +81,8 @@ struct State {
     voters: Voters,
     witnesses: Witnesses,
     tenure: Tenure,
+    /// When the latest acknowledged renewal was sent.
+    renewed_at: Duration,
     /// The latest acknowledged renewal, until `arming` has confirmed its pods.
     acknowledged: Option<Acknowledged>,
     /// Counts the calls of [`Fence::revoke`]. A confirmation that began before one is void.
@@ -162,7 +162,6 @@ impl Fence {
             changed: watch::Sender::new(()),
             wants_arming: Arc::default(),
             wants_renewal: Notify::new(),
-            renewed_at: watch::Sender::default(),
             standing,
             saving: informers.health().register(ARMING),
         });
@@ -187,35 +186,28 @@ impl Fence {
         }
     }
 
-    /// Returns whether this host may report `pod` as ended or delete it, which lets a controller replace it. A fenced pod
-    /// without a permit may be running on a clone that has taken the Lease since the last renewal, so this waits for a new one.
-    pub(crate) async fn allows_end(&self, pod: &Pod) -> bool {
-        let mutants = [Mutant::CloneSpeaksForNode, Mutant::FormerHolderEndsPod];
-        if self.allows_start(pod) || is_terminal(pod) || mutants.into_iter().any(Mutant::is_active) {
-            return true;
-        }
-        let (asked_at, mut renewed_at) = (env::boot_time(), self.renewed_at.subscribe());
-        self.wants_renewal.notify_one();
-        let is_renewed = timeout(RENEWAL_WAIT, renewed_at.wait_for(|sent| *sent >= asked_at)).await.is_ok();
-        if !is_renewed {
-            let pod = PodIdentity::of(pod).log_name();
-            tracing::warn!(%pod, "cannot report the end of a fenced pod until this host renews the node's lease");
-        }
-        is_renewed
-    }
-
     /// Waits until `pod` may be started. If that takes long, records an Event with the reason and returns.
     pub(crate) async fn wait_for_permit(&self, pod: &Pod) {
-        let permitted = async {
-            self.namespaces.wait_for_version(1).await;
-            self.wants_arming.notify_one();
-            self.wait_until(|| self.allows_start(pod)).await;
-        };
-        if timeout(RENEWAL_WAIT, permitted).await.is_err() {
+        if !self.wait_for_renewals(|| self.allows_start(pod)).await {
             let reason = self.obstacle(pod);
             let message = format!("The pod is fenced and cannot start yet: {reason}");
             self.node.events.warning(PodIdentity::of(pod).reference(None), "FenceNotArmed", message);
         }
+    }
+
+    /// Returns whether this host may report `pod` as ended, which lets a controller replace it. A fenced pod without a
+    /// permit may be running on a clone that has taken the Lease since the last renewal, so this waits for the next one.
+    pub(crate) async fn allows_end(&self, pod: &Pod) -> bool {
+        let asked_at = env::boot_time();
+        let is_safe =
+            || self.allows_start(pod) || is_terminal(pod) || self.state.lock().renewed_at > asked_at;
+        let is_mutant = Mutant::CloneSpeaksForNode.is_active() || Mutant::FormerHolderEndsPod.is_active();
+        let is_allowed = is_mutant || is_safe() || self.wait_for_renewals(is_safe).await;
+        if !is_allowed {
+            let pod = PodIdentity::of(pod).log_name();
+            tracing::warn!(%pod, "cannot report the end of a fenced pod until this host renews the node's lease");
+        }
+        is_allowed
     }
 
     /// Kills the pods whose permits have expired, in case the enforcer has failed. Never returns.
@@ -252,6 +244,16 @@ impl Fence {
         } else {
             "the masters have not confirmed that it is this node's".to_owned()
         }
+    }
+
+    /// Has the pods that opt in armed, and returns whether `condition` has held within a few renewals.
+    async fn wait_for_renewals(&self, condition: impl Fn() -> bool) -> bool {
+        let held = async {
+            self.namespaces.wait_for_version(1).await;
+            self.wants_arming.notify_one();
+            self.wait_until(condition).await;
+        };
+        timeout(RENEWAL_WAIT, held).await.is_ok()
     }
 
     async fn wait_until(&self, condition: impl Fn() -> bool) {

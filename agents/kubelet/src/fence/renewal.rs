@@ -92,7 +92,7 @@ impl Fence {
         if !state.tenure.acknowledge(TIMING, &holder, env::boot_time()) {
             return;
         }
-        self.renewed_at.send_replace(sent);
+        state.renewed_at = sent;
         let Some(record) = record else { return self.save(&state) };
         for (uid, entry) in &mut state.entries {
             entry.may_be_listed = record.pods.contains(uid);

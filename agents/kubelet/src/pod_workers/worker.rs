@@ -256,8 +256,8 @@ impl Worker {
                 }
             }
             let mut resync_at = plan.resync_at;
-            // Report the final status before removing the pod: controllers such as the Job controller depend
-            // on it.
+            // Report the final status before removing the pod. Controllers such as the Job controller depend on it, and
+            // the fence refuses it while the pod may be running on a clone of this host.
             let is_last = matches!(plan.ops.last(), Some(Op::Finish));
             if is_last && reported == SyncResult::Retry {
                 self.wait(Some(after(now, Duration::from_secs(1)))).await;
@@ -504,7 +504,9 @@ impl Worker {
         now: Timestamp,
         delay: Duration,
     ) -> StepResult {
-        let current_status = self.current_status(desired, observed, now);
+        // A final status is left to `report`, which asks the fence first.
+        let current_status =
+            self.current_status(desired, observed, now).filter(|(_, status)| !is_final(status));
         let shared = self.shared.clone();
         let overdue = async {
             tokio::time::sleep(delay).await;
@@ -1139,9 +1141,6 @@ impl Worker {
         self.shared.admitted.remove(&identity.uid);
         if desired.gone {
             return StepResult::Finished;
-        }
-        if !self.shared.fence.allows_end(&desired.pod).await {
-            return StepResult::Failed;
         }
         match self.node.delete_pod(&identity).await {
             Ok(()) => StepResult::Finished,
