@@ -143,7 +143,7 @@ fn scheduler_restart() -> Result<()> {
     };
     // One claim whose finalizer cannot be removed stands in for so many that it would take minutes.
     let is_protected = "request.namespace == 'hostile' && has(oldObject.metadata.finalizers)";
-    deny_updates(&hostile, &["resourceclaims", "resourceclaims/status"], is_protected)?;
+    deny_updates(&hostile, "resource.k8s.io", &["resourceclaims", "resourceclaims/status"], is_protected)?;
     let metadata = json!({"name": "forged", "finalizers": ["resource.kubernetes.io/delete-protection"]});
     let forged =
         json!({"apiVersion": API, "kind": "ResourceClaim", "metadata": metadata, "spec": one_of("hostile")});
