@@ -1,8 +1,10 @@
 //! The lifecycle of a replica: startup, background tasks and shutdown.
 
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use openraft::{AsyncRuntime, Raft, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
 use store_api::{Member, MemberId, Operations, StoreHandle};
@@ -247,6 +249,7 @@ fn spawn_tasks<E: Env>(
 }
 
 /// Spawns a task that keeps all components alive, so that a dropped [`Replica`] continues to serve its peers.
+/// If it panics, the replica stops: the task may have left shared state half changed, so restarting it is unsafe.
 fn spawn<E: Env, F>(
     components: &Arc<Components<E>>,
     task: impl FnOnce(Arc<Components<E>>) -> F + Send + 'static,
@@ -256,8 +259,10 @@ where
 {
     let components = components.clone();
     E::Runtime::spawn(async move {
-        task(components.clone()).await;
-        drop(components);
+        if let Err(panic) = AssertUnwindSafe(task(components.clone())).catch_unwind().await {
+            components.state.stop("a background task panicked; report the panic that is logged above");
+            resume_unwind(panic);
+        }
     })
 }
 

@@ -110,7 +110,7 @@ fn run_events<T: 'static, F: Future<Output = T> + 'static>(
     result.take().with_context(|| format!("the scenario panicked: {}", panics().join("; ")))
 }
 
-/// Describes the panics in simulated processes so far. As in production, each ended only its own task.
+/// Describes the panics in simulated processes so far.
 pub fn panics() -> Vec<String> {
     PANICS.lock().clone()
 }

@@ -264,7 +264,7 @@ impl Cluster {
     pub(crate) fn failures(&self) -> Option<Finding> {
         let reasons: Vec<String> =
             self.shared().failures.iter().map(|failure| failure.reason.clone()).collect();
-        let all = [reasons, self.world.panics()].concat();
+        let all = [self.world.panics(), reasons].concat();
         Some(rules::violation(rules::KEEPS_RUNNING, all.first()?, all.join("\n")))
     }
 

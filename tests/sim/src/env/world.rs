@@ -254,7 +254,7 @@ impl World {
         self.sleep(time.saturating_sub(self.now())).await;
     }
 
-    /// Returns the panics of members' tasks so far. As in production, each ended only its own task.
+    /// Returns the panics of members' tasks so far.
     pub fn panics(&self) -> Vec<String> {
         Executor::current().panics()
     }
