@@ -264,6 +264,8 @@ fn control_plane_restore() -> Result<()> {
     kubectl.ok(&["create", "configmap", "kept"])?;
     let (dir, file) =
         (cluster.dir().display().to_string(), cluster.dir().join("backup").display().to_string());
+    let listed = xebec(&["snapshot", "ls", "--dir", &dir])?;
+    ensure!(listed.code == 0 && listed.err.contains("no backups in"), "{listed:?}");
     xebec(&["snapshot", "save", &file, "--dir", &dir])?.ok()?;
     kubectl.ok(&["create", "configmap", "later"])?;
     let restore = || {
@@ -276,5 +278,13 @@ fn control_plane_restore() -> Result<()> {
     ensure!(second > first, "revisions from {first} were reused");
     let names = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(names.contains("configmap/kept") && !names.contains("configmap/later"), "{names}");
+
+    // The history begins at the restore. An undo from before it names a revision that works.
+    kubectl.ok(&["delete", "configmap", "kept"])?;
+    let undo = |to: &str| xebec(&["undo", "configmap", "kept", "--to", to, "--yes", "--dir", &dir]);
+    let rejected = undo(&first.to_string())?.rejected()?;
+    let advice = rejected.split_once("start at revision ").and_then(|(_, rest)| rest.split(' ').next());
+    undo(advice.with_context(|| rejected.clone())?)?.ok()?;
+    kubectl.ok(&["get", "configmap", "kept"])?;
     Ok(())
 }
