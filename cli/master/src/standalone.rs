@@ -10,6 +10,7 @@ use auth::JoinToken;
 use clap::Args;
 use cluster::bootstrap::endpoint::Endpoint;
 use cluster::bootstrap::join_client::check_servers;
+use cluster::bootstrap::local_cluster::{Cluster, ClusterDir};
 use cluster::bootstrap::master_config::MasterConfig;
 use cluster::bootstrap::master_join::{DEFAULT_TTL, Joining};
 use cluster::bootstrap::multi_host::{self, NamedAddress, NewCluster, SetupOptions, SharedConfig};
@@ -144,6 +145,8 @@ impl StandaloneArgs {
         let is_first_start = !multi_host::has_cluster(&options.dir);
         if !is_first_start {
             self.reopen(&mut options)?;
+        } else if Cluster::read(&ClusterDir::new(&options.dir)?).is_ok() {
+            bail!("{} belongs to a cluster of `xebec up`; choose another --dir", options.dir.display());
         } else if self.new_cluster {
             self.create(&mut options)?;
         } else if !self.server.is_empty() {

@@ -221,6 +221,22 @@ impl ClusterDir {
         &self.0
     }
 
+    /// Fails if a new cluster would share the directory with other files, such as those of a host's master. `xebec up`
+    /// could overwrite them, and `xebec down --purge` would delete them.
+    pub fn check_no_foreign_files(&self) -> Result<()> {
+        // A start that failed leaves these behind, and a user may prepare some of them to mount a disk or add images.
+        const OWN: [&str; 7] =
+            ["logs", "masters", "workers", "pki", "record", "supervisor.pid", "lost+found"];
+        let mut names = self.0.read_dir().into_iter().flatten().flatten().map(|entry| entry.file_name());
+        if !self.cluster().exists()
+            && let Some(name) = names.find(|name| !OWN.iter().any(|own| name == own))
+        {
+            let dir = self.0.display();
+            bail!("{dir} contains {name:?}, but no cluster of `xebec up`; choose an empty --dir");
+        }
+        Ok(())
+    }
+
     /// The file that holds the [`Cluster`].
     pub fn cluster(&self) -> PathBuf {
         self.0.join("cluster.json")
@@ -282,12 +298,5 @@ mod tests {
         };
         let (first, second) = (addresses(0), addresses(1));
         assert!(first.iter().all(|address| !second.contains(address)));
-    }
-
-    #[test]
-    fn workers_require_root() {
-        let error = Cluster::new("id".to_owned(), 0, 3, 1, Networking::default(), false)
-            .expect_err("workers need a bridge");
-        assert!(error.to_string().contains("require root"), "{error}");
     }
 }

@@ -79,15 +79,13 @@ pub(crate) struct Up {
 pub(crate) fn run(up: &Up) -> Result<()> {
     up.limits.resolve(Host::detect())?;
     // The parent has checked the directory, and may have failed to record it.
-    let dir = match &up.supervisor {
-        Some(dir) => dir.clone(),
-        None => up.dir.resolve().inspect(|dir| ctl::cluster_dirs::record(dir))?,
-    };
-    let cluster_dir = ClusterDir::new(&dir)?;
-    if up.detach && up.supervisor.is_none() {
-        return detach(up, cluster_dir);
+    if let Some(dir) = &up.supervisor {
+        return supervise(up, ClusterDir::new(dir)?);
     }
-    supervise(up, cluster_dir)
+    let cluster_dir = ClusterDir::new(&up.dir.resolve()?)?;
+    cluster_dir.check_no_foreign_files()?;
+    ctl::cluster_dirs::record(cluster_dir.path());
+    if up.detach { detach(up, cluster_dir) } else { supervise(up, cluster_dir) }
 }
 
 /// Reruns this command in a new process group and relays its output until the cluster is ready.

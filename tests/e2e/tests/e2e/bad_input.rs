@@ -1,7 +1,10 @@
 //! Invalid input produces an actionable error and has no side effects.
 
+use std::fs;
+use std::process::Command;
+
 use anyhow::{Result, ensure};
-use e2e::binary::xebec;
+use e2e::binary::{binary, run, xebec};
 use e2e::{Cluster, Scenario};
 use http::{Method, StatusCode};
 use rcgen::{CertificateParams, KeyPair};
@@ -13,6 +16,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "bad_input::manifests", run: manifests },
     Scenario { name: "bad_input::oversized_request_body", run: oversized_request_body },
     Scenario { name: "bad_input::second_cluster_in_same_directory", run: second_cluster_in_same_directory },
+    Scenario { name: "bad_input::directory_with_other_files", run: directory_with_other_files },
+    Scenario { name: "bad_input::drill_without_nft", run: drill_without_nft },
     Scenario { name: "bad_input::invalid_join_token", run: invalid_join_token },
     Scenario { name: "bad_input::join_with_a_name_in_use", run: join_with_a_name_in_use },
 ];
@@ -73,11 +78,46 @@ fn second_cluster_in_same_directory() -> Result<()> {
         rejected.contains("is already running in") && !rejected.contains("failed to start"),
         "{rejected}"
     );
+    let rejected = xebec(&["master", "--new-cluster", "--dir", &dir])?.rejected()?;
+    ensure!(rejected.contains("belongs to a cluster of `xebec up`"), "{rejected}");
     // A user in the wrong directory must not be led to believe that the cluster was stopped.
     let output = xebec(&["down", "--dir", &format!("{dir}/nowhere")])?.ok()?;
     ensure!(output.contains("nowhere does not exist: nothing to stop"), "{output}");
     let rejected = xebec(&["recover", "--plan", "--dir", &dir, "--output", "json"])?.rejected()?;
     ensure!(rejected.contains("use -o json"), "{rejected}");
+    Ok(())
+}
+
+/// `xebec up` would overwrite the kubeconfig of a master's directory, and `xebec down --purge` would delete everything.
+fn directory_with_other_files() -> Result<()> {
+    let small = ["--masters=1", "--workers=0"];
+    for name in ["admin.kubeconfig", "master", ".bashrc"] {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().display().to_string();
+        fs::write(dir.path().join(name), "not the cluster's")?;
+        // Tears down a cluster that starts by mistake.
+        let cluster = Cluster::found_in(dir.path())?;
+        let rejected = cluster.start_rejected(&small)?;
+        ensure!(rejected.contains(name) && rejected.contains("choose an empty --dir"), "{rejected}");
+        let rejected = xebec(&["down", "--purge", "--dir", &path])?.rejected()?;
+        ensure!(rejected.contains("is not a cluster directory"), "{rejected}");
+        ensure!(fs::read_dir(dir.path())?.count() == 1, "files were added or removed");
+        ensure!(fs::read_to_string(dir.path().join(name))? == "not the cluster's");
+    }
+
+    // A new file system is as good as empty, and a user may add files to a cluster that exists.
+    let dir = tempfile::tempdir()?;
+    fs::create_dir(dir.path().join("lost+found"))?;
+    let cluster = Cluster::up_in(dir.path(), &small, None)?;
+    fs::write(dir.path().join("notes.txt"), "")?;
+    cluster.stop()?;
+    cluster.start(&[]).map(drop)
+}
+
+fn drill_without_nft() -> Result<()> {
+    let empty = tempfile::tempdir()?;
+    let output = run(Command::new(binary()?).args(["drill", "run", "failover"]).env("PATH", empty.path()))?;
+    ensure!(output.code == 3 && output.err.contains("install the package nftables"), "{output:?}");
     Ok(())
 }
 
