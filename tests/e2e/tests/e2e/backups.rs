@@ -279,10 +279,10 @@ fn control_plane_restore() -> Result<()> {
     let names = kubectl.ok(&["get", "configmaps", "-o", "name"])?;
     ensure!(names.contains("configmap/kept") && !names.contains("configmap/later"), "{names}");
 
-    // The history begins at the restore. An undo to an earlier time names a revision that works.
+    // The history begins at the restore. An undo from before it names a revision that works.
     kubectl.ok(&["delete", "configmap", "kept"])?;
-    let undo = |to: &str| xebec(&["undo", "configmap", "kept", "--to", to, "--yes", "--dir", &dir]);
-    let rejected = undo("1h")?.rejected()?;
+    let undo = |to: &str| xebec(&["undo", "configmaps", "--to", to, "--yes", "--dir", &dir]);
+    let rejected = undo(&first.to_string())?.rejected()?;
     let advice = rejected.split_once("start at revision ").and_then(|(_, rest)| rest.split(' ').next());
     undo(advice.with_context(|| rejected.clone())?)?.ok()?;
     kubectl.ok(&["get", "configmap", "kept"])?;
