@@ -207,11 +207,11 @@ fn install_firewalls() -> Result<Finally> {
     let dir = programs::install("firewalls", &[])?.display().to_string();
     let installed =
         Finally("umount --lazy /usr /etc; rm -rf /run/firewalls /run/dbus; nft flush ruleset".to_owned());
+    // /etc is copied, because Linux stacks at most two overlays, and each sandbox has put one there.
     sh(&format!(
-        "for d in usr etc; do
-           o=/run/firewalls/$d; mkdir -p $o/upper $o/work
-           mount -t overlay -o lowerdir={dir}/$d:/$d,upperdir=$o/upper,workdir=$o/work overlay /$d
-         done"
+        "mkdir -p /run/firewalls/upper /run/firewalls/work && cd /run/firewalls &&
+         cp -a /etc etc && cp -a --remove-destination {dir}/etc . && mount --bind etc /etc &&
+         mount -t overlay -o lowerdir={dir}/usr:/usr,upperdir=upper,workdir=work overlay /usr"
     ))?;
     Ok(installed)
 }
